@@ -21,7 +21,7 @@ use super::{
     error_responses::ProxyError,
     head_error::Parsed,
     retry::{Attempt, AttemptError, Attempts},
-    upload::Upload,
+    upload::{Progress, Upload},
 };
 use crate::builtin::{
     access_log::AccessRecord, metrics::call::Call, socket_options::HOST_WATCH_DELAY,
@@ -50,11 +50,11 @@ pub(super) trait ClientSide: Send {
     fn poll_ready(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), AttemptError>>;
 
     /// Parses a head from an HTTP/1.1 endpoint; an informational one is relayed and yields `None`. The final one may
-    /// be written over the request in `out`. It `is_early` if the endpoint does not have the whole request.
+    /// be written over the request in `out`.
     fn read_head(
         &mut self,
         bytes: &[u8],
-        is_early: bool,
+        progress: &Progress,
         out: &mut Vec<u8>,
     ) -> Parsed<Option<Self::Head>>;
 

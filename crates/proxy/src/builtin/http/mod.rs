@@ -12,8 +12,7 @@
 //! authentication lasts for one request, so only Kerberos works.
 //!
 //! Any request with up to 64 KiB of body is retried if the instance reports by HTTP/2 that it has not processed it. If an
-//! instance responds before it has read the request, the rest is sent for up to 8 s, and then the client's connection is
-//! closed.
+//! instance responds before it has read the request, the [`upload`] continues.
 
 mod counted_stream;
 mod date;

@@ -1,16 +1,42 @@
 //! The direction from the client to the endpoint, after the head of the request. It runs beside the response: an
 //! endpoint may respond before it has the whole request, and a client may leave at any time.
+//!
+//! An upload may also outlast the response, as when an endpoint responds with 202 and goes on reading. Its connection to
+//! the endpoint is then not shared again: the endpoint may be far behind, or take the body for further requests.
 
 use std::{
     future::poll_fn,
     io,
-    pin::Pin,
+    pin::{Pin, pin},
     sync::atomic::{AtomicBool, Ordering::Relaxed},
     task::{Context, Poll},
+    time::Duration,
 };
 
-use super::{error_responses::ProxyError, retry::AttemptError};
-use crate::builtin::tcp::copy::CopyError;
+use tokio::time::{Instant, sleep};
+
+use super::{LINGER_MAX, error_responses::ProxyError, retry::AttemptError};
+use crate::builtin::{limits::Limits, tcp::copy::CopyError};
+
+/// An endpoint that closes the connection within this time after its response has no use for the body. One that closes
+/// later has failed while it was reading.
+const DECLINE_WITHIN: Duration = Duration::from_millis(250);
+
+/// Returns whether a response with this status accepts the request, so that the endpoint may need all of its body.
+pub(super) fn accepts(status: u16) -> bool {
+    status / 100 == 2
+}
+
+/// End of an upload that has outlasted its response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum UploadEnd {
+    /// The connection to the endpoint has taken all of the body.
+    Whole,
+    /// The endpoint does not want the rest, or the client does not send it.
+    Abandoned,
+    /// The endpoint has accepted the request, and misses a part of it. The client must not take that for a success.
+    Lost,
+}
 
 /// Future that sends the body, and fails when the attempt has to end.
 type Sending<'a> = Pin<&'a mut (dyn Future<Output = Result<(), AttemptError>> + Send)>;
@@ -61,12 +87,37 @@ impl<'a> Upload<'a> {
         })?
     }
 
-    /// Returns ready when the rest of the body is sent, or cannot be.
-    pub(super) fn poll_end(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if self.advance(cx).is_ok() && !self.progress.has_ended() {
-            return Poll::Pending;
+    /// Sends the rest of the body after the end of a response with this `status`, for as long as data moves.
+    pub(super) async fn finish(&mut self, status: u16, limits: &Limits) -> UploadEnd {
+        let (progress, responded) = (self.progress, Instant::now());
+        // Some clients read the response only after they have sent everything, and a rejection must not wait long.
+        let pause_max = if accepts(status) {
+            limits.idle_timeout
+        } else {
+            LINGER_MAX
+        };
+        let mut pause = pin!(sleep(pause_max));
+        let sending = poll_fn(|cx| {
+            self.advance(cx)?;
+            if progress.has_ended() {
+                return Poll::Ready(Ok(()));
+            }
+            if progress.has_moved.swap(false, Relaxed) {
+                pause.as_mut().reset(Instant::now() + pause_max);
+            }
+            pause.as_mut().poll(cx).map(Ok)
+        });
+        let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
+        let is_declined = !accepts(status)
+            || progress.may_be_declined.load(Relaxed)
+            || responded.elapsed() < DECLINE_WITHIN;
+        if progress.is_whole() {
+            UploadEnd::Whole
+        } else if has_client_failed || is_declined {
+            UploadEnd::Abandoned
+        } else {
+            UploadEnd::Lost
         }
-        Poll::Ready(())
     }
 
     fn advance(&mut self, cx: &mut Context<'_>) -> Result<(), AttemptError> {
@@ -87,6 +138,10 @@ pub(super) struct Progress {
     pub(super) has_body: bool,
     has_ended: AtomicBool,
     is_whole: AtomicBool,
+    /// Whether data was sent since [`Upload::finish`] last checked.
+    has_moved: AtomicBool,
+    /// Whether the endpoint has announced that it may not read all of the body.
+    pub(super) may_be_declined: AtomicBool,
     /// Whether the end of the client's half of the connection was forwarded to the endpoint.
     pub(super) is_half_closed: AtomicBool,
     /// Whether the client has waited for a while, and then closed its connection or its half.
@@ -99,9 +154,16 @@ impl Progress {
             has_body,
             has_ended: AtomicBool::new(!has_body),
             is_whole: AtomicBool::new(!has_body),
+            has_moved: AtomicBool::new(false),
+            may_be_declined: AtomicBool::new(false),
             is_half_closed: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
         }
+    }
+
+    /// Records that a part of the body was sent.
+    pub(super) fn record_data(&self) {
+        self.has_moved.store(true, Relaxed);
     }
 
     /// Records the end of the body.

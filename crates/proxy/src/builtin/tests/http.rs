@@ -3,6 +3,7 @@
 mod bridge;
 mod connection_auth;
 mod disconnects;
+pub(super) mod early_responses;
 mod framing;
 pub(super) mod http2;
 mod non_http;
@@ -486,21 +487,6 @@ async fn client_may_pause_anywhere_in_a_request() {
         send_late(&mut endpoint, "ok").await;
         read_until(&mut client, "okok").await;
     }
-}
-
-#[tokio::test]
-async fn unread_body_is_never_parsed_as_a_request() {
-    let (rig, mut peer) = Rig::scripted(quick()).await;
-    let (mut client, mut endpoint) = (rig.send(&post(9999, "")).await, peer.request().await);
-    respond(&mut endpoint, &mut client).await;
-    endpoint.shutdown().await.unwrap();
-    // Further bytes belong to the body, even if they look like a request, also after a pause.
-    for _ in 0..3 {
-        let _ = client.write_all(GET.as_bytes()).await;
-        sleep(Duration::from_millis(300)).await;
-    }
-    assert_eq!(read_to_end(&mut client).await.0, b"");
-    assert!(peer.connections_rx.is_empty());
 }
 
 #[tokio::test]

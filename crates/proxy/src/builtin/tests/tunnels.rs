@@ -13,7 +13,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 use super::{
     calls::{self, Sums},
-    http::{GET, assert_status, ok, post, read_head},
+    http::{GET, assert_status, early_responses::ACCEPTED, ok, post, read_head},
     *,
 };
 use crate::{builtin::plane::SHARE_IN_AGENT, test_data};
@@ -578,6 +578,19 @@ async fn response_to_an_unread_upload_reaches_the_client() {
     tcp::connection::reset(server);
     assert_status(&read_until(&mut from, "\r\n").await, 413);
     upload.abort();
+}
+
+#[tokio::test]
+async fn accepted_upload_continues_after_its_response() {
+    let pair = Pair::start(ProxyMode::Http).await;
+    let body = pattern(3_000_000);
+    let mut client = pair.near.rig.send(&post(body.len(), "")).await;
+    let mut server = pair.accept().await;
+    read_head(&mut server).await;
+    send(&mut server, ACCEPTED).await;
+    assert_contains(&read_head(&mut client).await, "connection: keep-alive\r\n");
+    pass_exactly(&mut client, &mut server, &body).await;
+    assert_eq!(rest(&mut server).await, "");
 }
 
 #[tokio::test]

@@ -107,7 +107,7 @@ impl BodyRelay {
         Poll::Ready(self.advance(from.buffer, out).map_err(io::Error::other))
     }
 
-    /// Relays the body to its end, after the bytes in `out`, which is empty then.
+    /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent` after each part.
     ///
     /// # Errors
     /// When it breaks off.
@@ -116,9 +116,11 @@ impl BodyRelay {
         from: &mut Reader<'_>,
         to: &Writer<'_>,
         out: &mut Vec<u8>,
+        on_sent: impl Fn(),
     ) -> Result<(), CopyError> {
         loop {
             to.write(out).await.map_err(CopyError::To)?;
+            on_sent();
             out.clear();
             if self.is_over() {
                 return Ok(());
@@ -131,6 +133,7 @@ impl BodyRelay {
             let moved = |count: usize| {
                 from.counter.fetch_add(count as u64, Relaxed);
                 to.counter.fetch_add(count as u64, Relaxed);
+                on_sent();
             };
             from.half.acknowledge();
             let count = copy::copy_up_to(from.half, to.half, most, moved).await?;

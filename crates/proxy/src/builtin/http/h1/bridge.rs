@@ -4,6 +4,7 @@ use std::{
     future::poll_fn,
     io,
     pin::pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::Instant,
 };
@@ -70,7 +71,8 @@ pub(in super::super) async fn forward(
     let form = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
         let (mut endpoint, to) = H1Endpoint::new(&mut link, attempt, &mut out, &progress);
-        let sending = pin!(async { progress.end(send_body(&mut request.body, form, &to).await) });
+        let sending =
+            pin!(async { progress.end(send_body(&mut request.body, form, &to, &progress).await) });
         let mut upload = Upload::new(sending, &progress);
         let waiting =
             exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
@@ -79,13 +81,15 @@ pub(in super::super) async fn forward(
             // HTTP/2 has no upgrade.
             return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
+        let closes = head.keep_alive.is_none();
+        progress.may_be_declined.store(closes, Relaxed);
         let mut body = ResponseBody {
             from: endpoint.from,
             relay: BodyRelay::new(Sender::Endpoint, head.framing, BodyEncoding::Plain),
         };
         let relaying = client.send_response(head.parts, &mut body, &mut upload, exchange, attempt);
-        let is_whole = relaying.await;
-        head.keep_alive.filter(|_| is_whole)
+        let is_reusable = relaying.await;
+        head.keep_alive.filter(|_| is_reusable)
     };
     link.finish(keep_alive, &progress, Instant::now(), attempt);
     Ok(())
@@ -149,6 +153,7 @@ async fn send_body(
     body: &mut H2Body,
     form: BodyEncoding,
     to: &Writer<'_>,
+    progress: &Progress,
 ) -> Result<(), CopyError> {
     let mut is_over = body.is_empty();
     while !is_over {
@@ -171,6 +176,7 @@ async fn send_body(
         }
         let written = body::relay(body, to.write(&out)).await;
         written.map_err(CopyError::To)?;
+        progress.record_data();
     }
     Ok(())
 }

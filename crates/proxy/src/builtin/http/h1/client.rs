@@ -14,11 +14,11 @@ use std::{
 
 use super::{
     super::{
-        LINGER_MAX, boxed_cold,
+        boxed_cold,
         exchange::{ClientSide, Exchange},
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
-        upload::{Progress, Upload},
+        upload::{Progress, Upload, UploadEnd, accepts},
     },
     ClientConnection, End, NextStep, PendingRequest,
     body::BodyRelay,
@@ -28,7 +28,7 @@ use super::{
     endpoint_connection::H1Connection,
     head::Framing,
     request::Request,
-    response::{self, Response, ResponseMessage},
+    response::{self, Response, ResponseMessage, Reuse},
     socket::{self, Reader, Writer},
 };
 use crate::builtin::{
@@ -187,15 +187,22 @@ impl<'a> ClientSide for H1Client<'a> {
     fn read_head(
         &mut self,
         bytes: &[u8],
-        is_early: bool,
+        progress: &Progress,
         out: &mut Vec<u8>,
     ) -> Parsed<Option<Response>> {
-        // While the request body is incomplete, the start of the next request is unknown.
-        let is_last = is_early || self.shared.ends_connections(self.port);
-        let parsed = response::read(bytes, &self.head, is_last, out)?;
+        let reuse = if !progress.has_ended() {
+            // Even while the proxy asks its clients to leave, since that would end the upload. A later response does it.
+            Reuse::AfterUpload
+        } else if progress.is_whole() && !self.shared.ends_connections(self.port) {
+            Reuse::Possible
+        } else {
+            Reuse::Never
+        };
+        let parsed = response::read(bytes, &self.head, reuse, out)?;
         Ok(parsed.map(|(length, message)| match message {
             ResponseMessage::Response(response) => (length, Some(response)),
             ResponseMessage::Interim(interim) => {
+                self.head.expects_continue &= !interim.starts_with(b"HTTP/1.1 100 ");
                 self.interim = interim;
                 (length, None)
             }
@@ -234,8 +241,8 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<Option<Received>, AttemptError> {
-        // Without `100 Continue` the client sends no more.
-        let awaits_continue = self.head.expects_continue && request.rest.body.data_bytes == 0;
+        // A client that has begun its body does not wait.
+        self.head.expects_continue &= request.rest.body.data_bytes == 0;
         let (mut endpoint, to) = H1Endpoint::new(link, attempt, &mut request.out, progress);
         let started = exchange.attempts.started;
         let sending = pin!(async {
@@ -249,7 +256,7 @@ impl H1Client<'_> {
         });
         let mut upload = Upload::new(sending, progress);
         let waiting = exchange.await_head(attempt, self, &mut endpoint, &mut upload, attempt.begun);
-        let head = waiting.await?;
+        let mut head = waiting.await?;
         let mut at = exchange.record_head(attempt, head.status);
         // An upgrade needs a client that has asked for it, and whose request is complete.
         if head.status == 101 && !(self.head.asks_upgrade && progress.is_whole()) {
@@ -263,7 +270,8 @@ impl H1Client<'_> {
             return Err(ProxyError::MalformedResponse(error.to_string().into()).into());
         }
         if !body.is_over() || !progress.is_whole() {
-            let mut download = Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out));
+            let mut download =
+                Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, || ()));
             let relayed = upload.beside(download.as_mut()).await;
             drop(download);
             if let Err(error) = relayed {
@@ -275,12 +283,12 @@ impl H1Client<'_> {
                 exchange.record_body(body.data_bytes, false);
                 return Ok(None);
             }
-            // The endpoint may need the rest all the same, and the client may not read before it has sent it.
-            let expects_rest = !progress.is_whole() && !awaits_continue;
-            if expects_rest && self.to.half.shutdown().await.is_ok() {
-                let rest = poll_fn(|cx| upload.poll_end(cx));
-                // Data that cannot be sent by then is useless.
-                let _ = boxed_cold(tokio::time::timeout(LINGER_MAX, rest)).await;
+            if !progress.is_whole()
+                && boxed_cold(self.finish_upload(&mut upload, &mut head)).await == UploadEnd::Lost
+            {
+                exchange.call.fail();
+                exchange.record_body(body.data_bytes, false);
+                return Ok(None);
             }
             at = Instant::now();
         }
@@ -289,6 +297,26 @@ impl H1Client<'_> {
             body_bytes: body.data_bytes,
             at,
         }))
+    }
+
+    /// Sends the rest of the request after the end of the response, and updates in `head` which connections are kept.
+    async fn finish_upload(&self, upload: &mut Upload<'_>, head: &mut Response) -> UploadEnd {
+        // Without `100 Continue`, the client of a rejected request sends no body.
+        if self.head.expects_continue && !accepts(head.status) {
+            return UploadEnd::Abandoned;
+        }
+        // The response may end only with the connection.
+        if !head.keeps_client && self.to.half.shutdown().await.is_err() {
+            return UploadEnd::Abandoned;
+        }
+        let closes = head.keep_alive.is_none();
+        upload.progress.may_be_declined.store(closes, Relaxed);
+        let end = upload.finish(head.status, &self.shared.limits).await;
+        // The rest of a body must never be read as a request.
+        head.keeps_client &= end == UploadEnd::Whole;
+        // The connection of a login serves no other client.
+        head.keep_alive.take_if(|_| self.login.is_none());
+        end
     }
 
     /// Relays bytes in both directions after an endpoint has accepted a protocol upgrade.
@@ -336,7 +364,8 @@ impl RequestRest<'_> {
     ) -> Result<(), AttemptError> {
         let sending = async {
             let mut out = WriteBuffer::new();
-            progress.end(self.body.relay(&mut self.from, to, &mut out).await)?;
+            let on_sent = || progress.record_data();
+            progress.end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
             drop(out);
             if progress.is_whole() {
                 self.forward_disconnect(to, progress, Instant::now())

@@ -94,7 +94,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
     ) -> Poll<Result<Option<C::Head>, AttemptError>> {
         let failure = loop {
             let parsed = self.from.buffer.parse_head(&mut self.examined, |bytes| {
-                client.read_head(bytes, !self.progress.is_whole(), self.out)
+                client.read_head(bytes, self.progress, self.out)
             });
             match parsed {
                 Ok(None) => {}

@@ -26,6 +26,7 @@ pub(super) struct Request {
     /// Whether the client may send another request after it.
     pub(super) keeps_alive: bool,
     pub(super) asks_upgrade: bool,
+    /// Whether the client has asked for `100 Continue`, and has not got it yet.
     pub(super) expects_continue: bool,
     /// Whether the endpoint takes later requests on the same connection as those of this user.
     pub(super) authenticates_connection: bool,

@@ -6,6 +6,7 @@ use super::{
     super::{
         date,
         head_error::{HeadError, Parsed},
+        upload::accepts,
     },
     chunks::BodyEncoding,
     folding::unfold,
@@ -37,6 +38,15 @@ pub(super) struct Response {
     pub(super) keep_alive: Option<KeepAlive>,
     /// Whether the client's connection stays open.
     pub(super) keeps_client: bool,
+}
+
+/// Whether a client's connection can serve another request, as known before the response.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Reuse {
+    Possible,
+    /// Only if the rest of the request's body can be sent: the next request begins after it.
+    AfterUpload,
+    Never,
 }
 
 /// Message from an endpoint.
@@ -196,15 +206,14 @@ fn parse_unfolded<T>(
 }
 
 /// Parses a head, and replaces the contents of `out` by the head for the client. Returns `None` while the head is
-/// incomplete; otherwise its length and the message. `is_last` announces to the client that this is the last
-/// response.
+/// incomplete; otherwise its length and the message.
 ///
 /// # Errors
 /// When the head is invalid; `out` is unchanged then.
 pub(super) fn read(
     bytes: &[u8],
     request: &Request,
-    is_last: bool,
+    reuse: Reuse,
     out: &mut Vec<u8>,
 ) -> Parsed<ResponseMessage> {
     parse_head(bytes, request.is_head, |head| {
@@ -221,12 +230,22 @@ pub(super) fn read(
         } else {
             BodyEncoding::Chunks
         };
+        let is_reused = match reuse {
+            Reuse::Possible => true,
+            // Clients such as curl stop their upload when a response closes the connection. That suits a rejection,
+            // unless it is a step of a login that is bound to the connection.
+            Reuse::AfterUpload => {
+                let is_login = request.authenticates_connection && !request.expects_continue;
+                head.keep_alive.is_some() && (accepts(head.status) || is_login)
+            }
+            Reuse::Never => false,
+        };
         let response = Response {
             status: head.status,
             framing: head.framing,
             form,
             keep_alive: head.keep_alive,
-            keeps_client: !is_last
+            keeps_client: is_reused
                 && request.keeps_alive
                 && (is_measured || form != BodyEncoding::Plain),
         };

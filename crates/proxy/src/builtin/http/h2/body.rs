@@ -148,14 +148,14 @@ pub(in super::super) async fn relay<T>(
     .await
 }
 
-/// Sends a body to its end, and shows its trailers to `inspect`.
+/// Sends a body to its end, and shows each part to `inspect`.
 ///
 /// # Errors
 /// When either side breaks off.
 pub(super) async fn send(
     source: &mut impl BodySource,
     to: &mut SendStream<Bytes>,
-    mut inspect: impl FnMut(&HeaderMap),
+    mut inspect: impl FnMut(&BodyPart),
 ) -> Result<(), CopyError> {
     let mut is_over = source.is_empty();
     while !is_over {
@@ -165,15 +165,14 @@ pub(super) async fn send(
             }
             source.poll_part(cx).map_err(CopyError::From)
         });
+        let part = part.await?;
+        inspect(&part);
         let sent;
-        (sent, is_over) = match part.await? {
+        (sent, is_over) = match part {
             BodyPart::Data { bytes, is_last } => {
                 (relay(source, write(to, bytes, is_last)).await, is_last)
             }
-            BodyPart::Trailers(trailers) => {
-                inspect(&trailers);
-                (to.send_trailers(trailers), true)
-            }
+            BodyPart::Trailers(trailers) => (to.send_trailers(trailers), true),
         };
         sent.map_err(|error| CopyError::To(io::Error::other(error)))?;
     }

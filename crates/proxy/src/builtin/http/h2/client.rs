@@ -2,15 +2,16 @@
 
 use std::{
     future::poll_fn,
+    io::ErrorKind,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures_util::future::FutureExt as _;
-use h2::{Reason, RecvStream, server::SendResponse};
+use h2::{Reason, RecvStream, SendStream, server::SendResponse};
 use hyper::{
     Method, Request, Response,
     header::{self, HeaderValue},
@@ -19,13 +20,14 @@ use hyper::{
 
 use super::{
     super::{
+        boxed_cold,
         exchange::{ClientSide, Exchange},
         h1::bridge,
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
-        upload::Upload,
+        upload::{Progress, Upload, UploadEnd},
     },
-    body::{self, BodySource, H2Body},
+    body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
 };
 use crate::builtin::{
@@ -53,6 +55,8 @@ pub(super) struct ClientConnection {
     /// Client address that endpoints receive.
     pub(super) name: HeaderValue,
     pub(super) links: Arc<LinkOwner>,
+    /// Number of uploads that continue after their response.
+    pub(super) late_uploads: AtomicU64,
 }
 
 /// Request of a client.
@@ -66,7 +70,7 @@ pub(in super::super) struct H2Request {
 #[derive(Debug)]
 pub(in super::super) struct H2Client<'a> {
     pub(super) respond: SendResponse<Bytes>,
-    links: &'a Arc<LinkOwner>,
+    connection: &'a ClientConnection,
     permit: Option<H1Permit>,
     pub(in super::super) is_head: bool,
     pub(super) is_grpc: bool,
@@ -111,7 +115,7 @@ impl ClientConnection {
         let kind = head.headers.get(header::CONTENT_TYPE);
         let mut client = H2Client {
             respond,
-            links: &self.links,
+            connection: &self,
             permit: None,
             is_head: head.method == Method::HEAD,
             is_grpc: kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")),
@@ -136,7 +140,7 @@ impl ClientSide for H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let upstream = attempt.upstream();
-        let opening = endpoint_connection::open(self.links, upstream, attempt.dial());
+        let opening = endpoint_connection::open(&self.connection.links, upstream, attempt.dial());
         let Some(link) = opening
             .await
             .map_err(|error| AttemptError::of_dial(&error))?
@@ -166,7 +170,12 @@ impl ClientSide for H2Client<'_> {
         })
     }
 
-    fn read_head(&mut self, bytes: &[u8], _: bool, _: &mut Vec<u8>) -> Parsed<Option<Self::Head>> {
+    fn read_head(
+        &mut self,
+        bytes: &[u8],
+        _: &Progress,
+        _: &mut Vec<u8>,
+    ) -> Parsed<Option<Self::Head>> {
         bridge::read_head(bytes, self)
     }
 
@@ -195,7 +204,7 @@ impl H2Client<'_> {
         let _ = self.respond.send_informational(prepared(head));
     }
 
-    /// Relays the final response. Returns whether it is complete.
+    /// Relays the final response. Returns whether it is complete, and has ended after the upload.
     pub(in super::super) async fn send_response(
         &mut self,
         mut head: response::Parts,
@@ -204,7 +213,8 @@ impl H2Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> bool {
-        exchange.record_head(attempt, head.status.as_u16());
+        let status = head.status.as_u16();
+        exchange.record_head(attempt, status);
         for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
             if let Ok(value) = HeaderValue::from_str(value) {
                 head.headers.append(*name, value);
@@ -217,12 +227,19 @@ impl H2Client<'_> {
         let Ok(mut to) = self.respond.send_response(prepared(head), body.is_empty()) else {
             return false;
         };
-        let sending = body::send(body, &mut to, |trailers| {
-            if self.is_grpc && grpc::has_failed(trailers) {
+        let sending = body::send(body, &mut to, |part| {
+            if self.is_grpc
+                && matches!(part, BodyPart::Trailers(trailers) if grpc::has_failed(trailers))
+            {
                 exchange.call.fail();
             }
         });
-        let outcome = upload.beside(pin!(sending)).await;
+        let mut outcome = upload.beside(pin!(sending)).await;
+        let is_uploaded = upload.progress.is_whole();
+        // An error or a gRPC status ends the request. Dropping the stream then asks the client to stop sending.
+        if !is_uploaded && outcome.is_ok() && status < 400 && !self.is_grpc {
+            outcome = boxed_cold(self.finish_upload(upload, &mut to, status)).await;
+        }
         exchange.record_body(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
             // A transfer that broke on one side must not look complete on the other.
@@ -235,7 +252,30 @@ impl H2Client<'_> {
             }
             to.send_reset(reason);
         }
-        outcome.is_ok()
+        outcome.is_ok() && is_uploaded
+    }
+
+    /// Sends the rest of the request after the end of the response.
+    ///
+    /// # Errors
+    /// When the upload is [lost](UploadEnd::Lost).
+    async fn finish_upload(
+        &self,
+        upload: &mut Upload<'_>,
+        to: &mut SendStream<Bytes>,
+        status: u16,
+    ) -> Result<(), CopyError> {
+        let _late = Tally::new(&self.connection.late_uploads);
+        let end = tokio::select! {
+            biased;
+            end = upload.finish(status, &self.connection.shared.limits) => end,
+            // The upload does not notice this while it waits for the endpoint.
+            _ = poll_fn(|cx| to.poll_reset(cx)) => UploadEnd::Abandoned,
+        };
+        match end {
+            UploadEnd::Whole | UploadEnd::Abandoned => Ok(()),
+            UploadEnd::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
+        }
     }
 
     /// Acquires a permit for an HTTP/1.1 connection.
@@ -243,7 +283,7 @@ impl H2Client<'_> {
     /// # Errors
     /// When the request had to wait, since another endpoint may be the better one now, or the client has cancelled it.
     async fn acquire_h1(&mut self, shared: &Shared) -> Result<(), AttemptError> {
-        let mut acquiring = pin!(self.links.acquire_h1(&shared.capacity));
+        let mut acquiring = pin!(self.connection.links.acquire_h1(&shared.capacity));
         self.permit = acquiring.as_mut().now_or_never();
         if self.permit.is_some() {
             return Ok(());

@@ -39,8 +39,16 @@ pub(super) async fn forward(
     let progress = Progress::new(!request.body.is_empty());
     let sent = ready.and_then(|()| link.sender.send_request(head, !progress.has_body));
     let (response, mut to) = sent.map_err(|_| AttemptError::Stale)?;
-    let sending =
-        pin!(async { progress.end(body::send(&mut request.body, &mut to, |_| {}).await) });
+    let sending = pin!(async {
+        let sent = body::send(&mut request.body, &mut to, |_| progress.record_data()).await;
+        if sent.is_err() {
+            // An endpoint that needs no more of the body says so with this code (RFC 9113, 8.1).
+            let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;
+            let is_declined = matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR)));
+            progress.may_be_declined.store(is_declined, Relaxed);
+        }
+        progress.end(sent)
+    });
     let mut upload = Upload::new(sending, &progress);
     // The test of the host ends with the wait, since other requests queue for it.
     let (head, body) = {

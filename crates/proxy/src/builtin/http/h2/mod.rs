@@ -11,7 +11,10 @@ mod endpoint;
 mod endpoint_connection;
 mod grpc;
 
-use std::sync::Arc;
+use std::sync::{
+    Arc,
+    atomic::{AtomicU64, Ordering::Relaxed},
+};
 
 use bytes::Bytes;
 use tokio::{
@@ -105,8 +108,8 @@ pub(super) async fn serve(
         caller,
         name: h2_header_rewrite::address_value(shared.client_address(caller.address.ip(), port)),
         links: Arc::new(LinkOwner::default()),
+        late_uploads: AtomicU64::new(0),
     });
-    // The streams end with the connection.
     let mut streams = JoinSet::new();
     let mut is_retiring = false;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
@@ -127,9 +130,9 @@ pub(super) async fn serve(
                 Some(Err(error)) => {
                     tracing::debug!(port = port.address.port(), client = %caller.address, %error,
                         "a client's HTTP/2 connection broke");
-                    return;
+                    break;
                 }
-                None => return,
+                None => break,
             },
             // A client that sends all requests on one connection would otherwise stay forever.
             () = shared.retiring.cancelled(), if !is_retiring => {
@@ -146,6 +149,10 @@ pub(super) async fn serve(
             }
         }
     }
+    // The streams end with the connection. But a client that has its response leaves as soon as it has sent the last
+    // byte, when the endpoint may still lack a whole window of the body.
+    drop(connection);
+    while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
 }
 
 #[cfg(test)]

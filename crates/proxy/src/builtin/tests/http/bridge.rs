@@ -9,7 +9,7 @@ use super::{
 };
 
 /// Accepts the next connection with a request, and reads its head. Rejects the test for HTTP/2.
-async fn accept_request(peer: &mut Peer) -> TcpStream {
+pub(super) async fn accept_request(peer: &mut Peer) -> TcpStream {
     loop {
         let mut endpoint = peer.connection().await;
         if !read_head(&mut endpoint).await.starts_with("PRI") {

@@ -46,18 +46,6 @@ async fn unrepeatable_request_avoids_connections_about_to_close() {
 }
 
 #[tokio::test]
-async fn early_response_closes_the_connection_after_the_upload() {
-    let (rig, mut peer) = Rig::scripted(quick()).await;
-    let (mut client, mut endpoint) = (rig.send(&post(6, "abc")).await, peer.request().await);
-    read_until(&mut endpoint, "abc").await;
-    send(&mut endpoint, TOO_LARGE).await;
-    let response = read_until(&mut client, "big").await;
-    assert_contains(&response, "connection: close\r\n");
-    pass(&mut client, &mut endpoint, "def").await;
-    assert_eq!(rest(&mut client).await, "");
-}
-
-#[tokio::test]
 async fn response_timeout_does_not_apply_to_a_paused_upload() {
     let mut limits = quick();
     limits.response_timeout = Duration::from_millis(200);

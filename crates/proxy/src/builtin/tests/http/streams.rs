@@ -16,25 +16,25 @@ use super::*;
 const SETTINGS: [u8; 9] = [0, 0, 0, 4, 0, 0, 0, 0, 0];
 
 /// Request at an endpoint, with the number of its connection.
-struct AcceptedStream {
+pub(super) struct AcceptedStream {
     connection: usize,
-    request: Request<RecvStream>,
-    respond: SendResponse<Bytes>,
+    pub(super) request: Request<RecvStream>,
+    pub(super) respond: SendResponse<Bytes>,
 }
 
 impl AcceptedStream {
     /// Sends the head of a successful response.
-    fn accept(&mut self, is_last: bool) -> SendStream<Bytes> {
+    pub(super) fn accept(&mut self, is_last: bool) -> SendStream<Bytes> {
         let response = Response::new(());
         self.respond.send_response(response, is_last).unwrap()
     }
 }
 
 /// Requests of an endpoint, in the order of their arrival.
-struct Calls(mpsc::Receiver<AcceptedStream>);
+pub(super) struct Calls(mpsc::Receiver<AcceptedStream>);
 
 impl Calls {
-    async fn next(&mut self) -> AcceptedStream {
+    pub(super) async fn next(&mut self) -> AcceptedStream {
         soon("a call", self.0.recv()).await.unwrap()
     }
 }
@@ -61,7 +61,7 @@ async fn report(
 }
 
 /// Starts a proxy with an endpoint that allows `streams` concurrent streams per connection.
-async fn proxy(limits: Limits, streams: u32) -> (Rig, Calls) {
+pub(super) async fn proxy(limits: Limits, streams: u32) -> (Rig, Calls) {
     let ((calls_tx, calls_rx), count) = (mpsc::channel(256), AtomicUsize::new(0));
     let endpoint = serve(move |stream| {
         report(
@@ -94,7 +94,7 @@ pub(super) fn start(
     sender.send_request(request, is_empty).unwrap()
 }
 
-fn grpc() -> Builder {
+pub(super) fn grpc() -> Builder {
     Request::post("http://web/svc/Watch").header(header::CONTENT_TYPE, "application/grpc")
 }
 

@@ -21,7 +21,7 @@ use super::{
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, Request},
-    response::{self, ResponseMessage},
+    response::{self, ResponseMessage, Reuse},
     socket::{self, Reader},
 };
 use crate::builtin::{
@@ -141,7 +141,7 @@ impl<'a> Relay<'a> {
     async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
-            let read = |bytes: &[u8]| response::read(bytes, request, false, &mut out);
+            let read = |bytes: &[u8]| response::read(bytes, request, Reuse::Possible, &mut out);
             let (head, message) = self.head(read).await?;
             let response = match message {
                 ResponseMessage::Response(response) => response,

@@ -6,7 +6,7 @@ use super::{
     super::{
         chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender},
         head::may_contain_end,
-        response,
+        response::{self, Reuse},
     },
     read, request,
 };
@@ -210,7 +210,7 @@ proptest! {
         let prefix = ["", "GET / HTTP/1.1\r\n", "HTTP/1.1 200 OK\r\n", "1\r\na\r\n"][prefix];
         let text = [prefix.as_bytes(), &bytes].concat();
         let _ = read(&text);
-        let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, false, &mut Vec::new());
+        let _ = response::read(&text, &request("GET / HTTP/1.1", "").0, Reuse::Possible, &mut Vec::new());
         let _ = ChunkedDecoder::new(Sender::Client).advance(&text, BodyEncoding::Chunks, &mut Vec::new());
         let _ = may_contain_end(&text, text.len() / 2);
     }

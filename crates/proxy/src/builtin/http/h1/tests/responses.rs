@@ -5,7 +5,7 @@ use super::{
         chunks::BodyEncoding,
         head::Framing,
         request::Request,
-        response::{self, Response, ResponseMessage},
+        response::{self, Response, ResponseMessage, Reuse},
     },
     request,
 };
@@ -17,7 +17,7 @@ fn get() -> Request {
 /// A valid final response, and the head for the client.
 fn response(text: &str, request: &Request) -> (Response, String) {
     let mut out = Vec::new();
-    match response::read(text.as_bytes(), request, false, &mut out) {
+    match response::read(text.as_bytes(), request, Reuse::Possible, &mut out) {
         Ok(Some((_, ResponseMessage::Response(response)))) => {
             (response, String::from_utf8(out).unwrap())
         }
@@ -28,7 +28,7 @@ fn response(text: &str, request: &Request) -> (Response, String) {
 /// Returns the kind of a response that is not forwarded as the final one, or else the framing of its body.
 fn verdict(text: &str, request: &Request) -> String {
     let mut out = b"request".to_vec();
-    let outcome = response::read(text.as_bytes(), request, false, &mut out);
+    let outcome = response::read(text.as_bytes(), request, Reuse::Possible, &mut out);
     let message = outcome.map(|head| head.expect("a complete head").1);
     let Ok(ResponseMessage::Response(first)) = message else {
         assert_eq!(out, b"request", "the request may be needed again");
@@ -114,7 +114,7 @@ fn folded_fields_are_joined_and_the_body_is_left_alone() {
     let text = format!("{head} Content-Length: 1\r\n 2");
     let mut out = Vec::new();
     for end in 0..=text.len() {
-        let read = response::read(&text.as_bytes()[..end], &get(), false, &mut out);
+        let read = response::read(&text.as_bytes()[..end], &get(), Reuse::Possible, &mut out);
         let length = read.unwrap().map(|(length, _)| length);
         assert_eq!(length, (end >= head.len()).then_some(head.len()), "{end}");
     }
@@ -138,7 +138,7 @@ fn rejection_names_the_field_but_not_its_value() {
         ),
     ] {
         let head = format!("HTTP/1.1 200 OK\r\n{fields}\r\n\r\n").into_bytes();
-        let error = response::read(&head, &get(), false, &mut Vec::new()).unwrap_err();
+        let error = response::read(&head, &get(), Reuse::Possible, &mut Vec::new()).unwrap_err();
         let text = response::rejection(&head, error).text("web");
         let expected = format!("web sent a malformed response: {fault}");
         assert!(
