@@ -27,6 +27,16 @@ pub(super) fn accepts(status: u16) -> bool {
     status / 100 == 2
 }
 
+/// Maximum time without data of an upload, after the end of a response with this status.
+pub(super) fn pause_max(status: u16, limits: &Limits) -> Duration {
+    // Some clients read the response only after they have sent everything, and a rejection must not wait long.
+    if accepts(status) {
+        limits.idle_timeout
+    } else {
+        LINGER_MAX
+    }
+}
+
 /// End of an upload that has outlasted its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UploadEnd {
@@ -87,15 +97,9 @@ impl<'a> Upload<'a> {
         })?
     }
 
-    /// Sends the rest of the body after the end of a response with this `status`, for as long as data moves.
-    pub(super) async fn finish(&mut self, status: u16, limits: &Limits) -> UploadEnd {
+    /// Sends the rest of the body after the end of a response with this `status`, until no data moves for `pause_max`.
+    pub(super) async fn finish(&mut self, status: u16, pause_max: Duration) -> UploadEnd {
         let (progress, responded) = (self.progress, Instant::now());
-        // Some clients read the response only after they have sent everything, and a rejection must not wait long.
-        let pause_max = if accepts(status) {
-            limits.idle_timeout
-        } else {
-            LINGER_MAX
-        };
         let mut pause = pin!(sleep(pause_max));
         let sending = poll_fn(|cx| {
             self.advance(cx)?;

@@ -18,7 +18,7 @@ use super::{
         exchange::{ClientSide, Exchange},
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
-        upload::{Progress, Upload, UploadEnd, accepts},
+        upload::{Progress, Upload, UploadEnd, accepts, pause_max},
     },
     ClientConnection, End, NextStep, PendingRequest,
     body::BodyRelay,
@@ -311,7 +311,9 @@ impl H1Client<'_> {
         }
         let closes = head.keep_alive.is_none();
         upload.progress.may_be_declined.store(closes, Relaxed);
-        let end = upload.finish(head.status, &self.shared.limits).await;
+        let end = upload
+            .finish(head.status, pause_max(head.status, &self.shared.limits))
+            .await;
         // The rest of a body must never be read as a request.
         head.keeps_client &= end == UploadEnd::Whole;
         // The connection of a login serves no other client.

@@ -17,6 +17,7 @@ use hyper::{
     header::{self, HeaderValue},
     http::{request, response},
 };
+use tokio::time::sleep;
 
 use super::{
     super::{
@@ -25,7 +26,7 @@ use super::{
         h1::bridge,
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
-        upload::{Progress, Upload, UploadEnd},
+        upload::{Progress, Upload, UploadEnd, pause_max},
     },
     body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
@@ -44,6 +45,10 @@ use crate::builtin::{
     tcp::{connection::Caller, copy::CopyError},
     upstream::h2_pool::{H1Permit, LinkOwner},
 };
+
+/// Time for a client to stop its upload after an error status, if the endpoint does not read on. Dropping the stream then
+/// resets it, and curl 7 discards a response that arrives together with a reset.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
@@ -74,15 +79,16 @@ pub(in super::super) struct H2Client<'a> {
     permit: Option<H1Permit>,
     pub(in super::super) is_head: bool,
     pub(super) is_grpc: bool,
+    has_late_upload: bool,
 }
 
 impl ClientConnection {
-    /// Responds to a request, with an endpoint's response or an error.
+    /// Responds to a request, with an endpoint's response or an error. Returns whether its upload has outlasted that.
     pub(super) async fn handle_request(
         self: Arc<Self>,
         request: Request<RecvStream>,
         respond: SendResponse<Bytes>,
-    ) {
+    ) -> bool {
         let started = Instant::now();
         let (head, body) = request.into_parts();
         let body = H2Body::new(body, true);
@@ -101,14 +107,14 @@ impl ClientConnection {
         });
         let refusal = h2_header_rewrite::prepare_request(head, &self.name, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
-        let sleep = pin!(deadline_timer::unset());
+        let unset = pin!(deadline_timer::unset());
         let mut exchange = Exchange {
             attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
             call: Call::request(&self.meter, started),
             refusal: refusal.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
-            timer: Timer(sleep),
+            timer: Timer(unset),
             record,
         };
         exchange.attempts.read_affinity(&head.headers);
@@ -119,6 +125,7 @@ impl ClientConnection {
             permit: None,
             is_head: head.method == Method::HEAD,
             is_grpc: kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")),
+            has_late_upload: false,
         };
         if client.is_grpc {
             // A subscription may take any time to begin its response.
@@ -126,6 +133,7 @@ impl ClientConnection {
             exchange.call.deadline = grpc::deadline(&head.headers, started);
         }
         exchange.run(&mut client, &mut request).await;
+        client.has_late_upload
     }
 }
 
@@ -224,6 +232,12 @@ impl H2Client<'_> {
         if self.is_grpc && grpc::has_failed(&head.headers) {
             exchange.call.fail();
         }
+        // The response to a gRPC call ends it, so an upload is of no use after that.
+        let keeps_uploading = !upload.progress.is_whole() && !self.is_grpc;
+        if keeps_uploading {
+            // After a body of known length curl reads no more frames, and so misses the window for its upload.
+            head.headers.remove(header::CONTENT_LENGTH);
+        }
         let Ok(mut to) = self.respond.send_response(prepared(head), body.is_empty()) else {
             return false;
         };
@@ -236,8 +250,7 @@ impl H2Client<'_> {
         });
         let mut outcome = upload.beside(pin!(sending)).await;
         let is_uploaded = upload.progress.is_whole();
-        // An error or a gRPC status ends the request. Dropping the stream then asks the client to stop sending.
-        if !is_uploaded && outcome.is_ok() && status < 400 && !self.is_grpc {
+        if keeps_uploading && !is_uploaded && outcome.is_ok() {
             outcome = boxed_cold(self.finish_upload(upload, &mut to, status)).await;
         }
         exchange.record_body(body.received_bytes(), outcome.is_ok());
@@ -260,15 +273,28 @@ impl H2Client<'_> {
     /// # Errors
     /// When the upload is [lost](UploadEnd::Lost).
     async fn finish_upload(
-        &self,
+        &mut self,
         upload: &mut Upload<'_>,
         to: &mut SendStream<Bytes>,
         status: u16,
     ) -> Result<(), CopyError> {
+        self.has_late_upload = true;
         let _late = Tally::new(&self.connection.late_uploads);
+        let finishing = async {
+            if status < 400 {
+                let pause_max = pause_max(status, &self.connection.shared.limits);
+                return upload.finish(status, pause_max).await;
+            }
+            let stopping = sleep(STOP_TIMEOUT);
+            let end = upload.finish(status, STOP_TIMEOUT).await;
+            if end == UploadEnd::Abandoned {
+                stopping.await;
+            }
+            end
+        };
         let end = tokio::select! {
             biased;
-            end = upload.finish(status, &self.connection.shared.limits) => end,
+            end = finishing => end,
             // The upload does not notice this while it waits for the endpoint.
             _ = poll_fn(|cx| to.poll_reset(cx)) => UploadEnd::Abandoned,
         };

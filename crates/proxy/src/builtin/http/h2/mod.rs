@@ -11,12 +11,16 @@ mod endpoint;
 mod endpoint_connection;
 mod grpc;
 
-use std::sync::{
-    Arc,
-    atomic::{AtomicU64, Ordering::Relaxed},
+use std::{
+    sync::{
+        Arc,
+        atomic::{AtomicU64, Ordering::Relaxed},
+    },
+    task::{Context, Waker},
 };
 
 use bytes::Bytes;
+use h2::{Ping, PingPong};
 use tokio::{
     net::TcpStream,
     task::JoinSet,
@@ -112,6 +116,7 @@ pub(super) async fn serve(
     });
     let mut streams = JoinSet::new();
     let mut is_retiring = false;
+    let mut pings = None;
     let mut window = StreamWindow(STREAM_WINDOW_BYTES);
     loop {
         window.follow(streams.len(), |bytes| {
@@ -139,7 +144,12 @@ pub(super) async fn serve(
                 is_retiring = true;
                 connection.graceful_shutdown();
             }
-            Some(_) = streams.join_next() => {}
+            Some(joined) = streams.join_next() => {
+                if matches!(joined, Ok(true)) {
+                    pings = pings.or_else(|| connection.ping_pong());
+                    pings.iter_mut().for_each(wake_client);
+                }
+            }
             // An idle client makes room for those that wait.
             () = sleep(shared.limits.idle_timeout_crowded()), if streams.is_empty() && !is_retiring => {
                 if shared.is_crowded() {
@@ -153,6 +163,14 @@ pub(super) async fn serve(
     // byte, when the endpoint may still lack a whole window of the body.
     drop(connection);
     while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
+}
+
+/// Sends a frame after an upload that has outlasted its response. curl 7 notices that its own last frame has closed the
+/// stream only when another one arrives.
+fn wake_client(pings: &mut PingPong) {
+    // Takes the reply to the previous ping. While that is missing, no further one is sent.
+    let _ = pings.poll_pong(&mut Context::from_waker(Waker::noop()));
+    let _ = pings.send_ping(Ping::opaque());
 }
 
 #[cfg(test)]

@@ -197,7 +197,7 @@ async fn accepted_upload_outlasts_the_connection_of_its_http2_client() {
 }
 
 #[tokio::test]
-async fn error_or_grpc_status_stops_an_http2_upload() {
+async fn idle_http2_upload_is_stopped_after_an_error_or_a_grpc_status() {
     let (rig, mut calls) = streams::proxy(quick(), 10).await;
     let mut sender = streams::client(&rig).await;
     for (request, code) in [(upload(), 413), (grpc(), 200)] {
