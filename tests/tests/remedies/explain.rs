@@ -1,8 +1,13 @@
 //! Mistakes that leave a service without a route, and the remedies of `explain`.
 
+use std::io::{Read as _, Write as _};
+
+use blackbox::Lab;
+
 use super::Shell;
 use crate::fixtures::{
     dock::{Dock, WEB},
+    plane::{Plane, announce, proxied, respond, target, wait_served},
     source::assert_parts,
 };
 
@@ -29,6 +34,43 @@ fn drained_stopped_paused_or_misnamed_instance() {
     }
     let remedy = shell.remedy("explain webb", "similar names");
     assert_parts(shell.types(&remedy), ": routed on dock");
+}
+
+#[test]
+fn text_protocol_or_forward_proxy_in_mode_http() {
+    let lab = Lab::new(&["solo"]);
+    let (host, shell) = (lab.host(0), Shell::new(&lab, 0));
+    let _server = respond(host, 8000, "web");
+    let mistakes = [
+        ("cache", 10001, "get key\r\n", "400"),
+        (
+            "squid",
+            10002,
+            "CONNECT a:1 HTTP/1.1\r\nHost: a:1\r\n\r\n",
+            "405",
+        ),
+    ];
+    let services = |mode| {
+        let others = mistakes.map(|(name, port, ..)| target(name, mode, 8000, port));
+        [&others[..], &[target("web", "http", 8000, 10003)]].concat()
+    };
+    let mut agent = Plane::Builtin.on(&lab, 0).agent(&services("http")).start();
+    wait_served(host, 10003, "web");
+    for (name, port, request, status) in mistakes {
+        shell.retries(&format!("sidecar explain {name}"));
+        let (mut client, mut response) = (host.connect(proxied(port)).unwrap(), String::new());
+        client.write_all(request.as_bytes()).unwrap();
+        client.read_to_string(&mut response).unwrap();
+        assert_parts(response, &format!("HTTP/1.1 {status}"));
+        let command = format!("explain {name}");
+        assert_parts(shell.advice(&command, "has rejected"), "ProxyMode=tcp");
+        shell.types(&format!("sidecar {command}"));
+    }
+    announce(&lab, &mut agent, &services("tcp"));
+    for (name, port, ..) in mistakes {
+        shell.expect_gone(&format!("explain {name}"), "has rejected");
+        wait_served(host, port, "web");
+    }
 }
 
 #[test]

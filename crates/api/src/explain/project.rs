@@ -4,10 +4,10 @@ use host::text::{at_most, counted, to_millis};
 use problem::{Finding, Mark, Problem};
 use routes::{DATA_PART, REDEPLOY, restore_advice};
 
-use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way};
+use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way, refusals};
 use crate::{
     durations::age,
-    schema::{Endpoint, Instance, InstanceStatus, Mode, Port, RouteObstacle, Transport},
+    schema::{Endpoint, Instance, InstanceStatus, Mode, Port, Route, RouteObstacle, Transport},
 };
 
 /// Reports the ports at which the other services of its project reach an instance.
@@ -148,7 +148,9 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
                 way(endpoint),
                 route.mode
             );
-            return vec![Finding::ok("route", what)];
+            let mut steps = vec![Finding::ok("route", what)];
+            steps.extend(wrong_mode(route, world));
+            return steps;
         }
         if let Some(standby) = balancing::standby(route, instance) {
             return vec![standby];
@@ -161,6 +163,15 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
     let unrouted = Problem::failed("route", format!("{address} does not route to it"));
     let unrouted = unrouted.because(world.starting().unwrap_or_default());
     world.fault("route", &instance.id, unrouted.run(DOCTOR))
+}
+
+/// Reports that the clients of this host's stand-in do not seem to speak HTTP.
+fn wrong_mode(route: &Route, world: &World) -> Option<Finding> {
+    let mut ports = world.proxy.stand_ins.get(&route.service)?.iter();
+    let port =
+        ports.find(|port| port.service_port == route.service_port && port.mode == route.mode)?;
+    let fix = "deploy it without `http: true` or --http";
+    refusals::wrong_mode(route, port, fix).map(Finding::from)
 }
 
 /// `db:5432`, or `dns:53/udp`.

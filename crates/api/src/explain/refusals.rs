@@ -1,12 +1,13 @@
-//! The clients that private routes have refused.
+//! The clients that the built-in proxy has refused: other machines at a private route, and other protocols in mode http.
 
 use std::net::IpAddr;
 
+use host::text::counted;
 use problem::{Finding, Problem};
 use proxy::client_acl::SETTING;
 
 use super::World;
-use crate::schema::{Mode, Proxy, Route};
+use crate::schema::{Mode, Proxy, ProxyPort, Route};
 
 /// Returns the warning about the last clients that the proxy has refused at a route, while that is private.
 pub fn refused_clients(route: &Route, proxy: &Proxy) -> Option<Problem> {
@@ -31,9 +32,45 @@ pub fn refused_clients(route: &Route, proxy: &Proxy) -> Option<Problem> {
     Some(refusal)
 }
 
-/// The same as a step.
-pub(super) fn refused(route: &Route, world: &World) -> Option<Finding> {
-    refused_clients(route, &world.proxy).map(Finding::from)
+/// Reports the clients that the proxy has refused at the service port of a route.
+pub(super) fn refused(route: &Route, world: &World) -> Vec<Finding> {
+    let mut ports = world.proxy.ports.iter();
+    let port = ports.find(|port| port.service_port == route.service_port);
+    let protocol = port.and_then(|port| wrong_mode(route, port, "set the label ProxyMode=tcp"));
+    let problems = refused_clients(route, &world.proxy).into_iter();
+    problems.chain(protocol).map(Finding::from).collect()
+}
+
+/// Returns a warning if the proxy's own responses at the `port` of a route suggest that the service needs mode tcp, with
+/// the `fix` that selects this mode. It is no problem of the agent, since any stray client can cause it.
+pub(super) fn wrong_mode(route: &Route, port: &ProxyPort, fix: &str) -> Option<Problem> {
+    if !matches!(route.mode, Mode::Http | Mode::Ws) {
+        return None;
+    }
+    let count = |status| port.own_answers.get(&status).copied().unwrap_or(0);
+    let (malformed, connects) = (count(400), count(405));
+    // A request that cannot be parsed is not in the total.
+    let served = port
+        .requests_total
+        .saturating_sub([405, 502, 503, 504].map(count).iter().sum());
+    let (rejected, cause, service) = if malformed > served {
+        (
+            format!("{} with status 400", counted(malformed, "request")),
+            "text protocols such as that of memcached look like malformed HTTP",
+            "does not speak HTTP",
+        )
+    } else if connects > 0 {
+        (
+            format!("{} with status 405", counted(connects, "request")),
+            "mode http does not forward CONNECT",
+            "is a forward proxy",
+        )
+    } else {
+        return None;
+    };
+    let what = format!("port {} has rejected {rejected}", port.service_port);
+    let warning = Problem::warning("protocol", what).because(cause);
+    Some(warning.fix(format!("if {} {service}, {fix}", route.service)))
 }
 
 #[cfg(test)]
@@ -41,6 +78,33 @@ mod tests {
     use serde_json::{from_value, json};
 
     use super::*;
+
+    #[test]
+    fn mode_tcp_is_suggested_for_mostly_malformed_requests_and_for_connect() {
+        for (mode, requests, own_answers, expected) in [
+            ("http", 0, json!({"400": 1}), Some("does not speak HTTP")),
+            (
+                "ws",
+                2,
+                json!({"400": 1, "502": 2}),
+                Some("does not speak HTTP"),
+            ),
+            ("http", 9, json!({"405": 1}), Some("is a forward proxy")),
+            ("http", 9, json!({"400": 2}), None),
+            ("http", 9, json!({"503": 9}), None),
+            ("tcp", 1, json!({"400": 1, "405": 1}), None),
+        ] {
+            let route = from_value(json!({"service": "cache", "mode": mode})).unwrap();
+            let port = from_value(json!({"requests_total": requests, "own_answers": own_answers}));
+            let warning = wrong_mode(&route, &port.unwrap(), "change it");
+            let expected = expected.map(|service| format!("if cache {service}, change it"));
+            assert_eq!(
+                warning.map(|warning| warning.fix),
+                expected,
+                "{own_answers}"
+            );
+        }
+    }
 
     #[test]
     fn warning_names_the_clients_and_the_setting_while_the_route_is_private() {
