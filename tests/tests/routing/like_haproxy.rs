@@ -1,13 +1,14 @@
-//! The built-in proxy compared with HAProxy: the same requests byte by byte, and the reason for each difference.
+//! The built-in proxy compared with HAProxy: the same requests byte by byte and from curl, and the reason for each difference.
 
 mod cases;
 mod client;
+mod curl;
 mod message;
 mod origin;
 
-use std::{collections::BTreeMap, fs};
+use std::{collections::BTreeMap, fs, sync::mpsc::Receiver};
 
-use blackbox::Lab;
+use blackbox::{Agent, Lab, project};
 
 use crate::fixtures::{check::*, plane::*};
 
@@ -23,6 +24,14 @@ const REASONS: &[(&str, &[&str])] = &[
     (
         "HTTP/1.0 clients get no 1xx responses",
         &["HTTP/1.0 /hints"],
+    ),
+    (
+        "HTTP/1.0 clients get no chunks, and so no trailers",
+        &[
+            "HTTP/1.0 /trailers",
+            "HTTP/1.0 /unannounced-trailers",
+            "HTTP/1.0 /folded-trailer",
+        ],
     ),
     (
         "hop-by-hop headers are not forwarded",
@@ -87,17 +96,26 @@ const REASONS: &[(&str, &[&str])] = &[
     ),
 ];
 
+fn assert_documented(reason: &str) {
+    const PAGE: &str = "docs/integrations/haproxy-and-envoy.md";
+    let manual = fs::read_to_string(project().join(PAGE)).unwrap();
+    assert!(manual.contains(reason), "{PAGE} lacks {reason:?}");
+}
+
+/// Starts an origin behind the proxy of a host. Returns the agent, and the origin's reports of uploads.
+fn start(lab: &Lab, host: usize, proxy: &Proxy<'_>) -> (Agent, Receiver<Option<usize>>) {
+    let uploads_rx = origin::start(lab.host(host), ORIGIN);
+    let agent = proxy.agent(&[target("origin", "http", ORIGIN, PORT)]);
+    let agent = agent.without("SIDECAR_SEEDS").start();
+    wait("the origin is served", || agent.host.answers(PORT, 1));
+    (agent, uploads_rx)
+}
+
 #[test]
 fn built_in_proxy_differs_from_haproxy_only_as_documented() {
     let lab = Lab::new(&["builtin", "haproxy"]);
     let proxies = [Plane::Builtin.on(&lab, 0), Plane::Runtime.on(&lab, 1)];
-    let _agents = [0, 1].map(|host| {
-        origin::start(lab.host(host), ORIGIN);
-        let agent = proxies[host].agent(&[target("origin", "http", ORIGIN, PORT)]);
-        let agent = agent.without("SIDECAR_SEEDS").start();
-        wait("the origin is served", || agent.host.answers(PORT, 1));
-        agent
-    });
+    let _origins = [0, 1].map(|host| start(&lab, host, &proxies[host]));
     let cases = cases::all();
     assert!(cases.len() > 200, "only {} requests", cases.len());
     let mut differences = BTreeMap::new();
@@ -107,16 +125,8 @@ fn built_in_proxy_differs_from_haproxy_only_as_documented() {
             differences.insert(name.as_str(), [built_in, haproxy]);
         }
     }
-    let manual = concat!(
-        env!("CARGO_MANIFEST_DIR"),
-        "/../docs/integrations/haproxy-and-envoy.md"
-    );
-    let manual = fs::read_to_string(manual).unwrap();
     for (reason, names) in REASONS {
-        assert!(
-            manual.contains(reason),
-            "docs/integrations/haproxy-and-envoy.md lacks {reason:?}"
-        );
+        assert_documented(reason);
         for name in *names {
             let differs = differences.remove(name).is_some();
             assert!(

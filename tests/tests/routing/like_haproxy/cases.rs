@@ -171,7 +171,7 @@ const FIELDS: [&str; 92] = [
 ];
 
 /// Paths that select the origin's response; see `origin`.
-const RESPONSES: [&str; 24] = [
+const RESPONSES: [&str; 27] = [
     "/answer/200",
     "/answer/201",
     "/answer/204",
@@ -190,6 +190,9 @@ const RESPONSES: [&str; 24] = [
     "/answer/999",
     "/chunked",
     "/trailers",
+    "/unannounced-trailers",
+    "/folded",
+    "/folded-trailer",
     "/until-end",
     "/old",
     "/hints",

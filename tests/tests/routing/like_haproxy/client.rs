@@ -37,11 +37,13 @@ fn read(reader: &mut impl BufRead, is_head: bool, summary: &mut String) -> io::R
         return read(reader, is_head, summary);
     }
     if !is_head && !matches!(status, "204" | "304") {
-        let body = match head.read_body(reader)? {
-            Some((body, _)) => body,
-            None => io::read_to_string(reader)?,
+        let (body, trailers) = match head.read_body(reader)? {
+            Some(message) => message,
+            None => (io::read_to_string(reader)?, Vec::new()),
         };
-        *summary += if is_own { "" } else { &body };
+        if !is_own {
+            *summary += &format!("{body} {trailers:?}");
+        }
     }
     let closes = match head.field("connection") {
         Some(option) => option.eq_ignore_ascii_case("close"),
