@@ -46,6 +46,9 @@ HTTP header fields | proxy/src/builtin/http/head_error.rs FIELDS_MAX
 streams of an HTTP/2 connection | proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
 time to send request headers | proxy/src/builtin/limits/mod.rs client_timeout
 idle time between requests | proxy/src/builtin/limits/mod.rs idle_timeout
+pause of an upload after a successful response | proxy/src/builtin/limits/mod.rs idle_timeout
+pause of an upload after any other response | proxy/src/builtin/http/mod.rs LINGER_MAX
+the same over HTTP/2, after a status of 400 or more | proxy/src/builtin/http/h2/client.rs STOP_TIMEOUT
 queued access log lines | proxy/src/builtin/access_log.rs LINES_MAX
 UDP session without a datagram | proxy/src/builtin/udp.rs IDLE_TIMEOUT
 the same after only one datagram | proxy/src/builtin/udp.rs IDLE_TIMEOUT_SINGLE
