@@ -357,7 +357,7 @@ impl<'a> Attempts<'a> {
                         );
                     }
                     ProxyError::ResponseTooLarge => {
-                        port.log_rejected_response(endpoint, HeadError::TooLarge)
+                        port.log_rejected_response(endpoint, HeadError::TooLarge);
                     }
                     _ => {}
                 }

@@ -234,7 +234,7 @@ impl H2Client<'_> {
         }
         // The response to a gRPC call ends it, so an upload is of no use after that.
         let keeps_uploading = !upload.progress.is_whole() && !self.is_grpc;
-        if keeps_uploading {
+        if keeps_uploading && !self.is_head {
             // After a body of known length curl reads no more frames, and so misses the window for its upload.
             head.headers.remove(header::CONTENT_LENGTH);
         }
