@@ -99,7 +99,7 @@ mod tests {
             let warning = wrong_mode(&route, &port.unwrap(), "change it");
             let expected = expected.map(|service| format!("if cache {service}, change it"));
             assert_eq!(
-                warning.map(|warning| warning.fix),
+                warning.and_then(|warning| Finding::from(warning).fix),
                 expected,
                 "{own_answers}"
             );
