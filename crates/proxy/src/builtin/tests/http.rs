@@ -3,6 +3,7 @@
 mod bridge;
 mod connection_auth;
 mod disconnects;
+pub(super) mod early_responses;
 mod framing;
 pub(super) mod http2;
 mod non_http;
@@ -243,11 +244,18 @@ async fn response_timeout_is_504_and_invalid_response_502() {
     drop(silent);
 
     let unrequested = format!("HTTP/1.1 101 Switching Protocols\r\n{UPGRADE}");
-    for invalid in ["SSH-2.0-x\r\n\r\n", &unrequested] {
+    for (invalid, fault) in [
+        ("SSH-2.0-x\r\n\r\n", "invalid HTTP version"),
+        (&unrequested, "it switches to a protocol"),
+        ("HTTP/1.1 200 OK\r\nX Y: 1\r\n\r\n", "the field \"X Y\""),
+        (&format!("{CHUNKED}x\r\n"), "the size of a chunk"),
+    ] {
         send(&mut client, GET).await;
         let mut endpoint = peer.request().await;
         send(&mut endpoint, invalid).await;
-        assert_status(&read_until(&mut client, "answered\n").await, 502);
+        let response = read_until(&mut client, &format!("malformed response: {fault}")).await;
+        assert_status(&response, 502);
+        assert_contains(&response, "error=http_protocol_error\r\n");
     }
 }
 
@@ -317,7 +325,7 @@ async fn early_response_reaches_a_client_that_is_still_sending() {
 #[tokio::test]
 async fn chunks_are_streamed_with_trailers_and_no_extensions() {
     let (rig, mut peer) = Rig::scripted(quick()).await;
-    let request = "POST / HTTP/1.1\r\nHost: web\r\nTE: trailers\r\nTrailer: x-sum\r\n\
+    let request = "POST / HTTP/1.1\r\nHost: web\r\nTrailer: x-sum\r\n\
                    Transfer-Encoding: chunked\r\n\r\n3;ext=\"a\"\r\nabc\r\n";
     let (mut client, mut endpoint) = (rig.send(request).await, peer.connection().await);
     let begun = read_until(&mut endpoint, "\r\n\r\n3\r\nabc\r\n").await;
@@ -479,21 +487,6 @@ async fn client_may_pause_anywhere_in_a_request() {
         send_late(&mut endpoint, "ok").await;
         read_until(&mut client, "okok").await;
     }
-}
-
-#[tokio::test]
-async fn unread_body_is_never_parsed_as_a_request() {
-    let (rig, mut peer) = Rig::scripted(quick()).await;
-    let (mut client, mut endpoint) = (rig.send(&post(9999, "")).await, peer.request().await);
-    respond(&mut endpoint, &mut client).await;
-    endpoint.shutdown().await.unwrap();
-    // Further bytes belong to the body, even if they look like a request, also after a pause.
-    for _ in 0..3 {
-        let _ = client.write_all(GET.as_bytes()).await;
-        sleep(Duration::from_millis(300)).await;
-    }
-    assert_eq!(read_to_end(&mut client).await.0, b"");
-    assert!(peer.connections_rx.is_empty());
 }
 
 #[tokio::test]

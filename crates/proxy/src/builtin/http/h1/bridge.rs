@@ -4,6 +4,7 @@ use std::{
     future::poll_fn,
     io,
     pin::pin,
+    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::Instant,
 };
@@ -27,7 +28,7 @@ use super::{
     },
     body::BodyRelay,
     buffer::WriteBuffer,
-    chunks::BodyEncoding,
+    chunks::{BodyEncoding, Sender},
     endpoint::H1Endpoint,
     endpoint_connection::H1Connection,
     head::{Framing, write_field},
@@ -70,22 +71,25 @@ pub(in super::super) async fn forward(
     let form = write_request(&request.head, !progress.has_body, &mut out);
     let keep_alive = {
         let (mut endpoint, to) = H1Endpoint::new(&mut link, attempt, &mut out, &progress);
-        let sending = pin!(async { progress.end(send_body(&mut request.body, form, &to).await) });
+        let sending =
+            pin!(async { progress.end(send_body(&mut request.body, form, &to, &progress).await) });
         let mut upload = Upload::new(sending, &progress);
         let waiting =
             exchange.await_head(attempt, client, &mut endpoint, &mut upload, Instant::now());
         let head = waiting.await.map_err(failed)?;
         if head.parts.status == StatusCode::SWITCHING_PROTOCOLS {
-            // Not requested by any client: HTTP/2 has no upgrade.
-            return Err(failed(ProxyError::ConnectionTerminated.into()));
+            // HTTP/2 has no upgrade.
+            return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
+        let closes = head.keep_alive.is_none();
+        progress.may_be_declined.store(closes, Relaxed);
         let mut body = ResponseBody {
             from: endpoint.from,
-            relay: BodyRelay::new(head.framing, BodyEncoding::Plain),
+            relay: BodyRelay::new(Sender::Endpoint, head.framing, BodyEncoding::Plain),
         };
         let relaying = client.send_response(head.parts, &mut body, &mut upload, exchange, attempt);
-        let is_whole = relaying.await;
-        head.keep_alive.filter(|_| is_whole)
+        let is_reusable = relaying.await;
+        head.keep_alive.filter(|_| is_reusable)
     };
     link.finish(keep_alive, &progress, Instant::now(), attempt);
     Ok(())
@@ -131,9 +135,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
         BodyEncoding::Plain
     } else {
         out.extend_from_slice(b"transfer-encoding: chunked\r\n");
-        BodyEncoding::Chunks {
-            with_trailers: true,
-        }
+        BodyEncoding::Chunks
     };
     let may_have_body = matches!(head.method, Method::POST | Method::PUT | Method::PATCH);
     if is_empty && !is_measured && may_have_body {
@@ -151,6 +153,7 @@ async fn send_body(
     body: &mut H2Body,
     form: BodyEncoding,
     to: &Writer<'_>,
+    progress: &Progress,
 ) -> Result<(), CopyError> {
     let mut is_over = body.is_empty();
     while !is_over {
@@ -173,6 +176,7 @@ async fn send_body(
         }
         let written = body::relay(body, to.write(&out)).await;
         written.map_err(CopyError::To)?;
+        progress.record_data();
     }
     Ok(())
 }

@@ -6,6 +6,7 @@
 
 use std::io::Write as _;
 
+use super::folding::unfold;
 use crate::builtin::http::header_fields::Field;
 
 /// Maximum total length of all chunk extensions of a body, and maximum length of its trailers, in bytes.
@@ -17,8 +18,8 @@ const TRAILER_FIELDS_MAX: usize = 100;
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyEncoding {
-    /// In chunks, with trailers if the receiver accepts them.
-    Chunks { with_trailers: bool },
+    /// In chunks, with the trailers. Every reader of chunks has to parse them, even if it has not sent `TE: trailers`.
+    Chunks,
     /// Unframed, for a receiver that determines the end by other means.
     Plain,
 }
@@ -34,6 +35,13 @@ impl BodyEncoding {
         out.extend_from_slice(data);
         out.extend_from_slice(b"\r\n");
     }
+}
+
+/// Sender of a body. Only an endpoint may fold its trailers.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Sender {
+    Client,
+    Endpoint,
 }
 
 /// Reason why the input is not a valid chunked body.
@@ -52,8 +60,9 @@ pub(super) enum ChunkError {
 }
 
 /// Parser state of a chunked body.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct ChunkedDecoder {
+    sender: Sender,
     state: ChunkState,
     extensions: usize,
     trailers: Vec<u8>,
@@ -61,10 +70,9 @@ pub(super) struct ChunkedDecoder {
     pub(super) data_bytes: u64,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ChunkState {
     /// Before the first digit of a size.
-    #[default]
     Start,
     Size(u64),
     /// Blanks between a size and the rest of the line.
@@ -80,6 +88,16 @@ enum ChunkState {
 }
 
 impl ChunkedDecoder {
+    pub(super) fn new(sender: Sender) -> Self {
+        Self {
+            sender,
+            state: ChunkState::Start,
+            extensions: 0,
+            trailers: Vec::new(),
+            data_bytes: 0,
+        }
+    }
+
     pub(super) fn is_over(&self) -> bool {
         self.state == ChunkState::Over
     }
@@ -201,22 +219,22 @@ impl ChunkedDecoder {
 
     /// Handles the complete trailers, which follow the last chunk.
     fn end(&mut self, form: BodyEncoding, out: &mut Vec<u8>) -> Result<(), ChunkError> {
-        let trailers = std::mem::take(&mut self.trailers);
+        let mut trailers = std::mem::take(&mut self.trailers);
+        if self.sender == Sender::Endpoint {
+            unfold(&mut trailers).map_err(|_| ChunkError::Trailers)?;
+        }
         let mut room = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
         let fields = match httparse::parse_headers(&trailers, &mut room) {
             // An earlier end means that a line ends with something other than CR LF.
             Ok(httparse::Status::Complete((length, fields))) if length == trailers.len() => fields,
             _ => return Err(ChunkError::Trailers),
         };
-        let BodyEncoding::Chunks { with_trailers } = form else {
+        if form == BodyEncoding::Plain {
             self.trailers = trailers;
             return Ok(());
-        };
+        }
         out.extend_from_slice(b"0\r\n");
-        for field in fields
-            .iter()
-            .filter(|field| with_trailers && is_allowed_trailer(field.name))
-        {
+        for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
             super::head::write_field(out, field.name, field.value);
         }
         out.extend_from_slice(b"\r\n");

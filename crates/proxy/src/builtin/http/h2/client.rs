@@ -2,30 +2,33 @@
 
 use std::{
     future::poll_fn,
+    io::ErrorKind,
     pin::pin,
-    sync::Arc,
+    sync::{Arc, atomic::AtomicU64},
     task::{Context, Poll},
     time::{Duration, Instant},
 };
 
 use bytes::Bytes;
 use futures_util::future::FutureExt as _;
-use h2::{Reason, RecvStream, server::SendResponse};
+use h2::{Reason, RecvStream, SendStream, server::SendResponse};
 use hyper::{
     Method, Request, Response,
     header::{self, HeaderValue},
     http::{request, response},
 };
+use tokio::time::sleep;
 
 use super::{
     super::{
+        boxed_cold,
         exchange::{ClientSide, Exchange},
         h1::bridge,
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
-        upload::Upload,
+        upload::{Progress, Upload, UploadEnd, pause_max},
     },
-    body::{self, BodySource, H2Body},
+    body::{self, BodyPart, BodySource, H2Body},
     endpoint, endpoint_connection, grpc,
 };
 use crate::builtin::{
@@ -43,6 +46,10 @@ use crate::builtin::{
     upstream::h2_pool::{H1Permit, LinkOwner},
 };
 
+/// Time for a client to stop its upload after an error status, if the endpoint does not read on. Dropping the stream then
+/// resets it, and curl 7 discards a response that arrives together with a reset.
+const STOP_TIMEOUT: Duration = Duration::from_millis(500);
+
 /// Common state of the requests on one client connection.
 #[derive(Debug)]
 pub(super) struct ClientConnection {
@@ -53,6 +60,8 @@ pub(super) struct ClientConnection {
     /// Client address that endpoints receive.
     pub(super) name: HeaderValue,
     pub(super) links: Arc<LinkOwner>,
+    /// Number of uploads that continue after their response.
+    pub(super) late_uploads: AtomicU64,
 }
 
 /// Request of a client.
@@ -66,19 +75,20 @@ pub(in super::super) struct H2Request {
 #[derive(Debug)]
 pub(in super::super) struct H2Client<'a> {
     pub(super) respond: SendResponse<Bytes>,
-    links: &'a Arc<LinkOwner>,
+    connection: &'a ClientConnection,
     permit: Option<H1Permit>,
     pub(in super::super) is_head: bool,
     pub(super) is_grpc: bool,
+    has_late_upload: bool,
 }
 
 impl ClientConnection {
-    /// Responds to a request, with an endpoint's response or an error.
+    /// Responds to a request, with an endpoint's response or an error. Returns whether its upload has outlasted that.
     pub(super) async fn handle_request(
         self: Arc<Self>,
         request: Request<RecvStream>,
         respond: SendResponse<Bytes>,
-    ) {
+    ) -> bool {
         let started = Instant::now();
         let (head, body) = request.into_parts();
         let body = H2Body::new(body, true);
@@ -97,24 +107,25 @@ impl ClientConnection {
         });
         let refusal = h2_header_rewrite::prepare_request(head, &self.name, self.port.address).err();
         let is_repeatable = request.body.is_empty() && is_idempotent(head.method.as_str());
-        let sleep = pin!(deadline_timer::unset());
+        let unset = pin!(deadline_timer::unset());
         let mut exchange = Exchange {
             attempts: Attempts::new(&self.port, &self.shared, started, is_repeatable),
             caller: self.caller,
             call: Call::request(&self.meter, started),
             refusal: refusal.map(ProxyError::Refused),
             response_timeout: self.shared.limits.response_timeout,
-            timer: Timer(sleep),
+            timer: Timer(unset),
             record,
         };
         exchange.attempts.read_affinity(&head.headers);
         let kind = head.headers.get(header::CONTENT_TYPE);
         let mut client = H2Client {
             respond,
-            links: &self.links,
+            connection: &self,
             permit: None,
             is_head: head.method == Method::HEAD,
             is_grpc: kind.is_some_and(|kind| kind.as_bytes().starts_with(b"application/grpc")),
+            has_late_upload: false,
         };
         if client.is_grpc {
             // A subscription may take any time to begin its response.
@@ -122,6 +133,7 @@ impl ClientConnection {
             exchange.call.deadline = grpc::deadline(&head.headers, started);
         }
         exchange.run(&mut client, &mut request).await;
+        client.has_late_upload
     }
 }
 
@@ -136,7 +148,7 @@ impl ClientSide for H2Client<'_> {
         attempt: &Attempt<'_>,
     ) -> Result<(), AttemptError> {
         let upstream = attempt.upstream();
-        let opening = endpoint_connection::open(self.links, upstream, attempt.dial());
+        let opening = endpoint_connection::open(&self.connection.links, upstream, attempt.dial());
         let Some(link) = opening
             .await
             .map_err(|error| AttemptError::of_dial(&error))?
@@ -166,7 +178,12 @@ impl ClientSide for H2Client<'_> {
         })
     }
 
-    fn read_head(&mut self, bytes: &[u8], _: bool, _: &mut Vec<u8>) -> Parsed<Option<Self::Head>> {
+    fn read_head(
+        &mut self,
+        bytes: &[u8],
+        _: &Progress,
+        _: &mut Vec<u8>,
+    ) -> Parsed<Option<Self::Head>> {
         bridge::read_head(bytes, self)
     }
 
@@ -195,7 +212,7 @@ impl H2Client<'_> {
         let _ = self.respond.send_informational(prepared(head));
     }
 
-    /// Relays the final response. Returns whether it is complete.
+    /// Relays the final response. Returns whether it is complete, and has ended after the upload.
     pub(in super::super) async fn send_response(
         &mut self,
         mut head: response::Parts,
@@ -204,7 +221,8 @@ impl H2Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> bool {
-        exchange.record_head(attempt, head.status.as_u16());
+        let status = head.status.as_u16();
+        exchange.record_head(attempt, status);
         for (name, value) in exchange.attempts.cookie_fields(attempt).iter().flatten() {
             if let Ok(value) = HeaderValue::from_str(value) {
                 head.headers.append(*name, value);
@@ -214,15 +232,27 @@ impl H2Client<'_> {
         if self.is_grpc && grpc::has_failed(&head.headers) {
             exchange.call.fail();
         }
+        // The response to a gRPC call ends it, so an upload is of no use after that.
+        let keeps_uploading = !upload.progress.is_whole() && !self.is_grpc;
+        if keeps_uploading && !self.is_head {
+            // After a body of known length curl reads no more frames, and so misses the window for its upload.
+            head.headers.remove(header::CONTENT_LENGTH);
+        }
         let Ok(mut to) = self.respond.send_response(prepared(head), body.is_empty()) else {
             return false;
         };
-        let sending = body::send(body, &mut to, |trailers| {
-            if self.is_grpc && grpc::has_failed(trailers) {
+        let sending = body::send(body, &mut to, |part| {
+            if self.is_grpc
+                && matches!(part, BodyPart::Trailers(trailers) if grpc::has_failed(trailers))
+            {
                 exchange.call.fail();
             }
         });
-        let outcome = upload.beside(pin!(sending)).await;
+        let mut outcome = upload.beside(pin!(sending)).await;
+        let is_uploaded = upload.progress.is_whole();
+        if keeps_uploading && !is_uploaded && outcome.is_ok() {
+            outcome = boxed_cold(self.finish_upload(upload, &mut to, status)).await;
+        }
         exchange.record_body(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
             // A transfer that broke on one side must not look complete on the other.
@@ -235,7 +265,43 @@ impl H2Client<'_> {
             }
             to.send_reset(reason);
         }
-        outcome.is_ok()
+        outcome.is_ok() && is_uploaded
+    }
+
+    /// Sends the rest of the request after the end of the response.
+    ///
+    /// # Errors
+    /// When the upload is [lost](UploadEnd::Lost).
+    async fn finish_upload(
+        &mut self,
+        upload: &mut Upload<'_>,
+        to: &mut SendStream<Bytes>,
+        status: u16,
+    ) -> Result<(), CopyError> {
+        self.has_late_upload = true;
+        let _late = Tally::new(&self.connection.late_uploads);
+        let finishing = async {
+            if status < 400 {
+                let pause_max = pause_max(status, &self.connection.shared.limits);
+                return upload.finish(status, pause_max).await;
+            }
+            let stopping = sleep(STOP_TIMEOUT);
+            let end = upload.finish(status, STOP_TIMEOUT).await;
+            if end == UploadEnd::Abandoned {
+                stopping.await;
+            }
+            end
+        };
+        let end = tokio::select! {
+            biased;
+            end = finishing => end,
+            // The upload does not notice this while it waits for the endpoint.
+            _ = poll_fn(|cx| to.poll_reset(cx)) => UploadEnd::Abandoned,
+        };
+        match end {
+            UploadEnd::Whole | UploadEnd::Abandoned => Ok(()),
+            UploadEnd::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
+        }
     }
 
     /// Acquires a permit for an HTTP/1.1 connection.
@@ -243,7 +309,7 @@ impl H2Client<'_> {
     /// # Errors
     /// When the request had to wait, since another endpoint may be the better one now, or the client has cancelled it.
     async fn acquire_h1(&mut self, shared: &Shared) -> Result<(), AttemptError> {
-        let mut acquiring = pin!(self.links.acquire_h1(&shared.capacity));
+        let mut acquiring = pin!(self.connection.links.acquire_h1(&shared.capacity));
         self.permit = acquiring.as_mut().now_or_never();
         if self.permit.is_some() {
             return Ok(());

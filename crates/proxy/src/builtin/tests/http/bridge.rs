@@ -9,7 +9,7 @@ use super::{
 };
 
 /// Accepts the next connection with a request, and reads its head. Rejects the test for HTTP/2.
-async fn accept_request(peer: &mut Peer) -> TcpStream {
+pub(super) async fn accept_request(peer: &mut Peer) -> TcpStream {
     loop {
         let mut endpoint = peer.connection().await;
         if !read_head(&mut endpoint).await.starts_with("PRI") {
@@ -37,6 +37,18 @@ async fn upload_continues_beside_the_response_with_trailers() {
     send(&mut endpoint, &chunks).await;
     assert_eq!(read(&mut body).await, b"abc");
     assert_eq!(body.trailers().await.unwrap(), Some(trailers));
+}
+
+#[tokio::test]
+async fn folded_field_is_joined() {
+    let (rig, mut peer) = Rig::scripted(quick()).await;
+    let response = call(&mut client(&rig).await);
+    let head = "HTTP/1.1 204 No Content\r\nX: a\r\n b\r\n\r\n";
+    send(&mut accept_request(&mut peer).await, head).await;
+    assert_eq!(
+        succeed("a response", response).await.headers()["x"],
+        "a   b"
+    );
 }
 
 #[tokio::test]

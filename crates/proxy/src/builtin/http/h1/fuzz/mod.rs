@@ -17,11 +17,11 @@ use self::reference::{Head, Kind};
 use super::{
     super::head_error::Parsed,
     body::BodyRelay,
-    chunks::BodyEncoding,
+    chunks::{BodyEncoding, Sender},
     endpoint_connection::H1Connection,
     head::Framing,
     request::{self, Request},
-    response::{self, ResponseMessage},
+    response::{self, ResponseMessage, Reuse},
     socket::{self, Reader},
 };
 use crate::builtin::{
@@ -127,10 +127,7 @@ impl<'a> Relay<'a> {
                 assert!(out.is_empty(), "a refused request is not forwarded");
                 break;
             }
-            let form = BodyEncoding::Chunks {
-                with_trailers: true,
-            };
-            let body = BodyRelay::new(request.framing, form);
+            let body = BodyRelay::new(Sender::Client, request.framing, BodyEncoding::Chunks);
             self.body(&head, Kind::Request, body, out).await?;
             if !request.keeps_alive {
                 break;
@@ -144,13 +141,14 @@ impl<'a> Relay<'a> {
     async fn response(&mut self, request: &Request) -> Option<KeepAlive> {
         for _ in 0..MESSAGES_MAX {
             let mut out = Vec::new();
-            let read = |bytes: &[u8]| response::read(bytes, request, false, &mut out);
+            let read = |bytes: &[u8]| response::read(bytes, request, Reuse::Possible, &mut out);
             let (head, message) = self.head(read).await?;
             let response = match message {
                 ResponseMessage::Response(response) => response,
                 ResponseMessage::Interim(interim) if interim.is_empty() => continue,
                 ResponseMessage::Interim(interim) => {
-                    let body = BodyRelay::new(Framing::Empty, BodyEncoding::Plain);
+                    let body =
+                        BodyRelay::new(Sender::Endpoint, Framing::Empty, BodyEncoding::Plain);
                     self.body(&head, Kind::Bodiless, body, interim).await?;
                     continue;
                 }
@@ -164,7 +162,7 @@ impl<'a> Relay<'a> {
             let ends_with_connection =
                 Head::read(&out).is_some_and(|sent| sent.is_open_ended(kind));
             assert!(!(ends_with_connection && response.keeps_client));
-            let body = BodyRelay::new(response.framing, response.form);
+            let body = BodyRelay::new(Sender::Endpoint, response.framing, response.form);
             self.body(&head, kind, body, out).await?;
             let keep_alive = response.keep_alive.filter(|_| response.status != 101)?;
             assert!(head.allows_another() && !head.is_open_ended(kind));
