@@ -42,7 +42,9 @@ pub(super) fn pause_max(status: u16, limits: &Limits) -> Duration {
 pub(super) enum UploadEnd {
     /// The connection to the endpoint has taken all of the body.
     Whole,
-    /// The endpoint does not want the rest, or the client does not send it.
+    /// The endpoint has closed its connection, and does not want the rest. The client is still sending.
+    Declined,
+    /// The client does not send the rest, or the endpoint leaves it unread after a rejection.
     Abandoned,
     /// The endpoint has accepted the request, and misses a part of it. The client must not take that for a success.
     Lost,
@@ -117,10 +119,14 @@ impl<'a> Upload<'a> {
             || responded.elapsed() < DECLINE_WITHIN;
         if progress.is_whole() {
             UploadEnd::Whole
-        } else if has_client_failed || is_declined {
+        } else if has_client_failed {
             UploadEnd::Abandoned
-        } else {
+        } else if !is_declined {
             UploadEnd::Lost
+        } else if progress.has_ended() {
+            UploadEnd::Declined
+        } else {
+            UploadEnd::Abandoned
         }
     }
 

@@ -217,47 +217,47 @@ async fn copy_one_way(
     is_broken: &AtomicBool,
     moved: impl Fn(usize),
 ) -> Result<(), CopyError> {
-    copy_up_to(from, to, u64::MAX, moved).await?;
+    let mut left = u64::MAX;
+    copy_up_to(from, to, &mut left, moved).await?;
     if !is_broken.load(Relaxed) {
         to.shutdown().await.map_err(CopyError::To)?;
     }
     Ok(())
 }
 
-/// Copies `most` bytes, or fewer if the sender closes its half earlier. Returns the number of bytes.
+/// Copies `left` bytes, or fewer if the sender closes its half earlier. Subtracts every byte that it reads, also if the write
+/// fails.
 ///
 /// # Errors
 /// When either side fails.
 pub(in crate::builtin) async fn copy_up_to(
     from: Socket<'_>,
     to: Socket<'_>,
-    most: u64,
+    left: &mut u64,
     moved: impl Fn(usize),
-) -> Result<u64, CopyError> {
-    let mut left = most;
+) -> Result<(), CopyError> {
     let chunk_bytes = match (from, to) {
         (Socket::Tcp(_), Socket::Tcp(_)) => CHUNK_BYTES,
         _ => CALL_BYTES_MAX,
     };
-    while left > 0 {
-        let room = usize::try_from(left).map_or(chunk_bytes, |left| left.min(chunk_bytes));
+    while *left > 0 {
+        let room = usize::try_from(*left).map_or(chunk_bytes, |left| left.min(chunk_bytes));
         let step = poll_fn(|cx| {
-            CHUNK.with_borrow_mut(|chunk| poll_step(cx, from, to, &mut chunk[..room]))
+            CHUNK.with_borrow_mut(|chunk| poll_step(cx, from, to, &mut chunk[..room], left))
         });
         let (count @ 1.., rest) = step.await? else {
             break;
         };
         to.write(&rest).await.map_err(CopyError::To)?;
         moved(count);
-        left -= count as u64;
         #[cfg(target_os = "linux")]
         if let (CHUNK_BYTES, Socket::Tcp(from), Socket::Tcp(to)) = (count, from, to) {
-            splice::transfer(from, to, &mut left, &moved).await?;
+            splice::transfer(from, to, left, &moved).await?;
         }
         // Two fast sockets are always ready: yield to the thread's other connections.
         coop::consume_budget().await;
     }
-    Ok(most - left)
+    Ok(())
 }
 
 /// Reads once, and writes as much as the receiver accepts without waiting. Returns the number of bytes read, and those
@@ -267,8 +267,10 @@ fn poll_step(
     from: Socket<'_>,
     to: Socket<'_>,
     chunk: &mut [u8],
+    left: &mut u64,
 ) -> Poll<Result<(usize, Vec<u8>), CopyError>> {
     let count = ready!(from.poll_read(cx, chunk)).map_err(CopyError::From)?;
+    *left -= count as u64;
     let mut rest = &chunk[..count];
     while !rest.is_empty() {
         match to.try_write(rest) {

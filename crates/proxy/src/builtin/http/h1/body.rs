@@ -7,6 +7,8 @@ use std::{
     task::{Context, Poll, ready},
 };
 
+use tokio::task::coop;
+
 use super::{
     buffer::{BUFFER_BYTES, ReadBuffer},
     chunks::{BodyEncoding, ChunkError, ChunkedDecoder, Sender, parse_trailers},
@@ -136,12 +138,29 @@ impl BodyRelay {
                 on_sent();
             };
             from.half.acknowledge();
-            let count = copy::copy_up_to(from.half, to.half, most, moved).await?;
-            self.moved(count);
-            if count < most {
+            let mut left = most;
+            let copied = copy::copy_up_to(from.half, to.half, &mut left, moved).await;
+            self.moved(most - left);
+            copied?;
+            if left > 0 {
                 self.end(out).map_err(CopyError::From)?;
             }
         }
+    }
+
+    /// Reads the body to its end without sending it, after [`Self::relay`] has failed to write.
+    ///
+    /// # Errors
+    /// When it breaks off.
+    pub(super) async fn discard(&mut self, from: &mut Reader<'_>) -> io::Result<()> {
+        let mut out = Vec::new();
+        while !self.is_over() {
+            poll_fn(|cx| self.poll_advance(cx, from, &mut out)).await?;
+            out.clear();
+            // A fast sender is always ready: yield to the timeout and to the thread's other connections.
+            coop::consume_budget().await;
+        }
+        Ok(())
     }
 
     fn moved(&mut self, count: u64) {

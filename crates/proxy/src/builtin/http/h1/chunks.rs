@@ -15,11 +15,17 @@ const TRAILERS_MAX: usize = 16 * 1024;
 /// Maximum number of trailer fields.
 const TRAILER_FIELDS_MAX: usize = 100;
 
+/// Maximum length of the name and value of a short trailer, in bytes.
+const SHORT_TRAILER_BYTES_MAX: usize = 4000;
+
 /// Encoding in which a body is written.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum BodyEncoding {
-    /// In chunks, with the trailers. Every reader of chunks has to parse them, even if it has not sent `TE: trailers`.
+    /// In chunks, with the trailers.
     Chunks,
+    /// The same without long trailers, for a client that has not sent `TE: trailers`. Every reader of chunks has to parse
+    /// trailers, but curl fails at a line of 4 KiB.
+    ChunksWithShortTrailers,
     /// Unframed, for a receiver that determines the end by other means.
     Plain,
 }
@@ -235,7 +241,10 @@ impl ChunkedDecoder {
         }
         out.extend_from_slice(b"0\r\n");
         for field in fields.iter().filter(|field| is_allowed_trailer(field.name)) {
-            super::head::write_field(out, field.name, field.value);
+            let is_short = field.name.len() + field.value.len() <= SHORT_TRAILER_BYTES_MAX;
+            if is_short || form == BodyEncoding::Chunks {
+                super::head::write_field(out, field.name, field.value);
+            }
         }
         out.extend_from_slice(b"\r\n");
         Ok(())

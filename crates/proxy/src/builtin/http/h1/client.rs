@@ -14,7 +14,7 @@ use std::{
 
 use super::{
     super::{
-        boxed_cold,
+        LINGER_MAX, boxed_cold,
         exchange::{ClientSide, Exchange},
         head_error::Parsed,
         retry::{Attempt, AttemptError, Attempts},
@@ -168,7 +168,10 @@ impl<'a> ClientSide for H1Client<'a> {
         link.finish(response.head.keep_alive, &progress, response.at, attempt);
         if self.to.write(&request.out).await.is_ok() {
             exchange.record_body(response.body_bytes, true);
-            self.next = NextStep::after_response(response.head.keeps_client, response.at);
+            // The rest of a body must never be read as a request.
+            let keeps_client = response.head.keeps_client
+                && (request.rest.body.is_over() || boxed_cold(request.rest.discard()).await);
+            self.next = NextStep::after_response(keeps_client, response.at);
         }
         Ok(())
     }
@@ -314,8 +317,7 @@ impl H1Client<'_> {
         let end = upload
             .finish(head.status, pause_max(head.status, &self.shared.limits))
             .await;
-        // The rest of a body must never be read as a request.
-        head.keeps_client &= end == UploadEnd::Whole;
+        head.keeps_client &= matches!(end, UploadEnd::Whole | UploadEnd::Declined);
         // The connection of a login serves no other client.
         head.keep_alive.take_if(|_| self.login.is_none());
         end
@@ -380,6 +382,13 @@ impl RequestRest<'_> {
             Err(failure) = sending => Err(failure),
             () = wait_for_host_loss(to.half.tcp(), attempt.upstream()) => Err(AttemptError::Vanished),
         }
+    }
+
+    /// Skips the part of the body that the endpoint has declined, since the response has promised the client a further request.
+    /// Returns whether that one comes next.
+    async fn discard(&mut self) -> bool {
+        let discarding = tokio::time::timeout(LINGER_MAX, self.body.discard(&mut self.from));
+        matches!(discarding.await, Ok(Ok(())))
     }
 
     /// Forwards the end of the client's half: the endpoint should learn of it, as it would without a proxy. Requests

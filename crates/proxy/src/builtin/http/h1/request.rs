@@ -28,6 +28,8 @@ pub(super) struct Request {
     pub(super) asks_upgrade: bool,
     /// Whether the client has asked for `100 Continue`, and has not got it yet.
     pub(super) expects_continue: bool,
+    /// Whether the client has asked for trailers.
+    pub(super) takes_trailers: bool,
     /// Whether the endpoint takes later requests on the same connection as those of this user.
     pub(super) authenticates_connection: bool,
     /// Reason why the request must not be forwarded.
@@ -96,6 +98,7 @@ pub(super) fn read(
                 && !(facts.is_chunked && facts.length.is_some()),
             asks_upgrade: is_1_1 && names_protocol && facts.names_upgrade,
             expects_continue: is_1_1 && facts.expects_continue,
+            takes_trailers: facts.takes_trailers,
             authenticates_connection: facts.authenticates_connection,
             refusal: None,
         };

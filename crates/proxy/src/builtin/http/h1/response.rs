@@ -227,8 +227,10 @@ pub(super) fn read(
         let is_measured = matches!(head.framing, Framing::Empty | Framing::Length(_));
         let form = if is_measured || !request.is_1_1 {
             BodyEncoding::Plain
-        } else {
+        } else if request.takes_trailers {
             BodyEncoding::Chunks
+        } else {
+            BodyEncoding::ChunksWithShortTrailers
         };
         let is_reused = match reuse {
             Reuse::Possible => true,

@@ -287,7 +287,7 @@ impl H2Client<'_> {
             }
             let stopping = sleep(STOP_TIMEOUT);
             let end = upload.finish(status, STOP_TIMEOUT).await;
-            if end == UploadEnd::Abandoned {
+            if end != UploadEnd::Whole {
                 stopping.await;
             }
             end
@@ -299,7 +299,7 @@ impl H2Client<'_> {
             _ = poll_fn(|cx| to.poll_reset(cx)) => UploadEnd::Abandoned,
         };
         match end {
-            UploadEnd::Whole | UploadEnd::Abandoned => Ok(()),
+            UploadEnd::Whole | UploadEnd::Declined | UploadEnd::Abandoned => Ok(()),
             UploadEnd::Lost => Err(CopyError::From(ErrorKind::BrokenPipe.into())),
         }
     }

@@ -61,9 +61,9 @@ pub(super) async fn transfer(
             Err(error) if error.kind() == ErrorKind::WouldBlock => break,
             Err(error) => return Err(CopyError::From(error)),
         };
+        *left -= count as u64;
         pipe.empty(to, count).await.map_err(CopyError::To)?;
         moved(count);
-        *left -= count as u64;
         coop::consume_budget().await;
     }
     pipe.give_back();

@@ -38,12 +38,6 @@ async fn skip(seconds: u64) {
     resume();
 }
 
-/// Sends data until the connection fails.
-async fn send_until_failure(client: &mut TcpStream) {
-    let sending = async { while client.write_all(&[b'x'; 4096]).await.is_ok() {} };
-    soon("the end of the upload", sending).await;
-}
-
 fn upload() -> hyper::http::request::Builder {
     Request::put("http://web/")
 }
@@ -141,11 +135,45 @@ async fn unread_body_is_never_parsed_as_a_request() {
             respond_early(&mut pair, &post(ENDLESS, ""), response).await;
         tcp::connection::reset(endpoint);
         send(&mut client, &GET.repeat(3)).await;
-        assert_eq!(read_to_end(&mut client).await.0, b"");
         // The proxy does not discard data forever.
-        skip(9).await;
-        send_until_failure(&mut client).await;
+        for _ in 0..20 {
+            let _ = client.write_all(GET.as_bytes()).await;
+            skip(2).await;
+        }
+        let sending = async { while client.write_all(GET.as_bytes()).await.is_ok() {} };
+        soon("the end of the upload", sending).await;
         assert!(pair.1.connections_rx.is_empty());
+    }
+}
+
+#[tokio::test]
+async fn declined_upload_is_discarded_and_the_next_request_is_served() {
+    let mut pair = Rig::scripted(quick()).await;
+    // Long enough for the copy that does not parse. It looks like requests.
+    let data = GET.repeat(20_000);
+    let chunked = "PUT / HTTP/1.1\r\nHost: w\r\nTransfer-Encoding: chunked\r\n\r\n";
+    let chunks = format!("{:x}\r\n{data}\r\n0\r\n\r\n", data.len());
+    // The endpoint closes with its response, however busy this machine is. A blocking task keeps a paused clock from advancing.
+    let (_running, end) = std::sync::mpsc::channel::<()>();
+    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_secs(60)));
+    pause();
+    for (request, body) in [(&*post(data.len(), ""), &data), (chunked, &chunks)] {
+        let (mut client, endpoint, head) = respond_early(&mut pair, request, ACCEPTED).await;
+        assert_contains(&head, KEEPS);
+        tcp::connection::reset(endpoint);
+        send(
+            &mut client,
+            &format!("{body}GET /next HTTP/1.1\r\nHost: w\r\n\r\n"),
+        )
+        .await;
+        let mut endpoint = pair.1.connection().await;
+        assert_contains(&read_head(&mut endpoint).await, "GET /next ");
+        send(
+            &mut endpoint,
+            "HTTP/1.1 204 No Content\r\nConnection: close\r\n\r\n",
+        )
+        .await;
+        assert_contains(&read_head(&mut client).await, "204");
     }
 }
 

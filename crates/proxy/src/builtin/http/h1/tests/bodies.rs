@@ -52,6 +52,15 @@ fn chunks_are_forwarded_in_canonical_form() {
 }
 
 #[test]
+fn long_trailers_reach_only_a_client_that_has_asked_for_trailers() {
+    let text = format!("0\r\nlong: {}\r\nshort: 7\r\n\r\n", "x".repeat(5000));
+    let passed = |form| pass(text.as_bytes(), form).unwrap().0;
+    assert_eq!(passed(BodyEncoding::Chunks), text);
+    let short = passed(BodyEncoding::ChunksWithShortTrailers);
+    assert_eq!(short, "0\r\nshort: 7\r\n\r\n");
+}
+
+#[test]
 fn folded_trailers_of_an_endpoint_are_joined() {
     let (mut chunks, mut out) = (ChunkedDecoder::new(Sender::Endpoint), Vec::new());
     let text = b"0\r\nX: a\r\n b\r\n\r\n";

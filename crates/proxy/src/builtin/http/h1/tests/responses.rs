@@ -40,7 +40,7 @@ fn verdict(text: &str, request: &Request) -> String {
     assert!(framings[0] + framings[1] <= 1, "{out}");
     // A body without a length is sent in chunks.
     let is_open = matches!(first.framing, Framing::Chunked | Framing::UntilEnd);
-    let is_chunked = first.form == BodyEncoding::Chunks;
+    let is_chunked = first.form != BodyEncoding::Plain;
     assert_eq!(is_chunked, is_open);
     let framing = match first.framing {
         Framing::UntilEnd => Framing::Chunked,
