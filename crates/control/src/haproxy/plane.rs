@@ -23,6 +23,9 @@ use proxy::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule,
 const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum pause before a failed step of classic mode is retried. Each attempt runs commands.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
+/// Time for HAProxy's connections to finish when its container stops, as for those of the built-in proxy.
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
+const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
 /// The HAProxy data plane.
 #[derive(Debug)]
@@ -136,8 +139,21 @@ impl Plane for HaproxyPlane {
     }
 
     async fn end(self, leaving: bool) {
-        if let Mode::Runtime(mut mode) = self.mode {
-            mode.end(&self.haproxy.process, leaving).await;
+        let process = &self.haproxy.process;
+        // The exit of a container's first process kills all others. Under a supervisor, HAProxy outlives the agent as on a host.
+        // A configured command may have started it elsewhere.
+        let is_last_chance =
+            leaving && std::process::id() == 1 && process.config.reload_command.is_none();
+        match self.mode {
+            Mode::Runtime(mut mode) => mode.end(process, leaving),
+            Mode::Classic(_) if is_last_chance => {
+                process.pids().into_iter().for_each(signals::finish);
+            }
+            Mode::Classic(_) => {}
+        }
+        let deadline = Instant::now() + DRAIN_TIMEOUT;
+        while is_last_chance && !process.pids().is_empty() && Instant::now() < deadline {
+            tokio::time::sleep(DRAIN_INTERVAL).await;
         }
     }
 

@@ -134,7 +134,7 @@ fn agent_on_every_node() {
             engine.cli(&start);
         }),
         Restart("kill the proxy", Interrupted, &|| {
-            cluster.kill("proxy-worker")
+            cluster.kill("proxy-worker");
         }),
     ];
     let pods = Pods {

@@ -101,29 +101,28 @@ impl<'lab> Cluster<'lab> {
             self.under_load(|| {
                 for service in ADDED {
                     instances.start(service.name, service);
-                    self.await_instances(service.port, &[service.name]);
+                    self.await_instances("an added service", service.port, &[service.name]);
                 }
                 self.replace(instances, &name(0), &name(1));
                 generation += 1;
                 self.fail_checks(instances, &name(1));
             });
             for Restart(what, clients, restart) in restarts {
-                println!("restart: {what}");
                 let restart = || {
                     restart();
-                    self.await_web(&["peer", &name(generation)]);
+                    self.await_instances(what, WEB_PORT, &["peer", &name(generation)]);
                 };
                 match clients {
                     Clients::Served => self.under_load(restart),
                     Clients::Interrupted => restart(),
                 }
                 self.under_load(|| {
-                    self.replace(instances, &name(generation), &name(generation + 1))
+                    self.replace(instances, &name(generation), &name(generation + 1));
                 });
                 generation += 1;
             }
             for service in ADDED {
-                self.await_instances(service.port, &[service.name]);
+                self.await_instances("an added service", service.port, &[service.name]);
             }
             remove();
             self.await_departure();
@@ -173,14 +172,14 @@ impl<'lab> Cluster<'lab> {
     }
 
     fn await_web(&self, names: &[&str]) {
-        self.await_instances(WEB_PORT, names);
+        self.await_instances("a changed instance", WEB_PORT, names);
     }
 
     /// Waits until exactly these instances answer the requests of both hosts.
-    fn await_instances(&self, port: u16, names: &[&str]) {
+    fn await_instances(&self, step: &str, port: u16, names: &[&str]) {
         let expected = BTreeSet::from_iter(names.iter().copied());
         for host in self.hosts() {
-            wait(&format!("{} reaches {names:?}", host.name), || {
+            wait(&format!("{step}: {} reaches {names:?}", host.name), || {
                 let answers = host.answers(port, SAMPLE_REQUESTS)?;
                 let actual = BTreeSet::from_iter(answers.keys().map(String::as_str));
                 equals(&actual, &expected)

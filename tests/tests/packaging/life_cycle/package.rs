@@ -90,7 +90,7 @@ fn kernel() {
     // Only the connections to `remote` bypass the proxy: this systemd does not see the processes behind Docker's ports.
     let kill = || {
         under_load(cluster.site.host, &[REMOTE_PORT], || {
-            cluster.kill("proxy-worker")
+            cluster.kill("proxy-worker");
         });
     };
     system.live(

@@ -50,8 +50,6 @@ const RELOAD_PAUSE_MAX: Duration = Duration::from_secs(64);
 /// Minimum interval between starts. It doubles with each start in a row, up to the maximum.
 const START_PAUSE_MIN: Duration = Duration::from_millis(250);
 const START_PAUSE_MAX: Duration = Duration::from_secs(8);
-/// Time for HAProxy's connections to finish when its container stops, as for those of the built-in proxy.
-const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of starts and reloads in one reconciliation.
 const PASSES_MAX: usize = 4;
 
@@ -388,19 +386,12 @@ impl RuntimeMode {
     }
 
     /// Ends the control. HAProxy keeps running, or finishes its connections if the agent leaves the cluster.
-    pub(in crate::haproxy) async fn end(&mut self, process: &Process, leaving: bool) {
+    pub(in crate::haproxy) fn end(&mut self, process: &Process, leaving: bool) {
         if let Err(error) = self.update_start_files(process) {
             warn!(%error, "cannot update HAProxy's files");
         }
         if leaving && self.lock.is_some() {
             process.pids().into_iter().for_each(signals::finish);
-            // The end of a container kills all its processes.
-            if host::process::container::own_id().is_some() {
-                let deadline = Instant::now() + DRAIN_TIMEOUT;
-                while process.master().is_some() && Instant::now() < deadline {
-                    tokio::time::sleep(READY_PAUSE).await;
-                }
-            }
         }
     }
 }
