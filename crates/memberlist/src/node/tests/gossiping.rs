@@ -172,6 +172,19 @@ fn round_armed_with_an_old_time_does_not_count_as_a_pause() {
 }
 
 #[test]
+fn gossip_reaches_suspects() {
+    // The suspicion lasts, and no ping carries the broadcast.
+    let mut bench = Bench::gossiping(2, |config| config.probe_interval = SECOND * 3600);
+    bench.receive(&suspect("n2", 1, "n9"));
+    bench.broadcast("news");
+    // The eager datagram is no part of a round.
+    bench.transmits();
+    let sent = bench.sent_within(SECOND);
+    assert!(receivers(&sent, &user(b"news")).contains(&address(2)));
+    assert_eq!(bench.state("n2"), Some((NodeState::Suspect, 1)));
+}
+
+#[test]
 fn gossip_reaches_dead_members_but_not_left_ones() {
     let mut bench = gossiping();
     bench.announce(alive(2, 1));
