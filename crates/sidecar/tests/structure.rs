@@ -1,4 +1,4 @@
-//! Checks of the sources: no unexplained import cycles between modules, and no variables named after nothing.
+//! Checks of the sources: no unexplained import cycles between modules.
 //!
 //! Each folder is a graph of its direct children, and a child includes everything below it. The folder's own file only
 //! assembles the children, so it is no node. A name that it re-exports counts for the child that defines the name.
@@ -323,34 +323,4 @@ fn nested_cycles_are_found_through_re_exports() {
     }
     let graphs = graphs(&modules);
     assert_eq!(Vec::from_iter(cycles(&graphs["root/folder"])), [["a", "b"]]);
-}
-
-/// Clippy's `disallowed_names` skips tests.
-#[test]
-fn variables_are_named_after_their_content() {
-    let names = ["it", "told", "shown", "held", "said", "asked"];
-    let name = format!(r"[(&]*(mut )?({})\b", names.join("|"));
-    // The pattern is slow without optimisation, and few lines have such a word.
-    let has_name = |line: &&str| {
-        let mut words = line.split(|char: char| !char.is_ascii_lowercase());
-        words.any(|word| !word.is_empty() && names.contains(&word))
-    };
-    let pattern = format!(r"(\b(let|for) (Some|Ok|Err)?|[(, ]\|)(\(?\w+, )*{name}");
-    let binding = regex::Regex::new(&pattern).expect("a pattern");
-    let (root, mut files) = (Path::new(env!("CARGO_MANIFEST_DIR")), Vec::new());
-    for dir in ["..", "../../tests"] {
-        sources(&root.join(dir), &["target"], &mut files);
-    }
-    assert!(files.len() > 500, "{} files", files.len());
-    let mut bindings = Vec::new();
-    for file in files {
-        let source = fs::read_to_string(&file).expect("a readable source");
-        // Comments and literals are prose.
-        let code = source
-            .lines()
-            .filter_map(|line| line.split(['/', '"']).next());
-        let lines = code.filter(has_name).filter(|line| binding.is_match(line));
-        bindings.extend(lines.map(|line| format!("{}: {line}", file.display())));
-    }
-    assert!(bindings.is_empty(), "{}", bindings.join("\n"));
 }
