@@ -2,6 +2,8 @@
 #
 #   docker compose --file docker/compose.playground.yaml up
 #
+# The first start builds the image, which takes up to 20 minutes on two cores.
+#
 # The page is at http://localhost:7777, the service at http://localhost:9500. Fail an instance's check, and watch it leave the routes:
 #
 #   curl -X POST 'http://localhost:8082/health?status=500'
@@ -33,6 +35,7 @@ services:
     links: ["hello3:hello"]
   hello1:
     image: sidecar
+    build: .. # for all six containers, if the image is missing
     command: [sample-service, --listen, "0.0.0.0:8080", --name, hello from host1]
     ports: ["8081:8080"]
   hello2:

@@ -3,10 +3,10 @@
 
 use std::{fs, time::Instant};
 
-use blackbox::{Lab, Request};
+use blackbox::Lab;
 
-use super::site::{Site, localhost};
-use crate::{commands::demo::await_samples, fixtures::source::assert_parts};
+use super::site::Site;
+use crate::fixtures::source::assert_parts;
 
 /// The agent runs in the host's network with the minimum of capabilities, and does not announce itself.
 fn agent_has_minimal_privileges(site: &Site<'_>) {
@@ -19,38 +19,6 @@ fn agent_has_minimal_privileges(site: &Site<'_>) {
     let status = fs::read_to_string(format!("/proc/{agent}/status")).expect("it runs");
     // NET_ADMIN and NET_BIND_SERVICE, by their bits in linux/capability.h.
     assert_parts(status, &format!("CapEff:\t{:016x}", 1 << 12 | 1 << 10));
-}
-
-/// Three hosts, reached by published ports of this one.
-#[test]
-fn playground_follows_failed_checks_and_restarts() {
-    let lab = Lab::new(&["solo"]);
-    let site = Site::start(&lab, 0);
-    site.build(&lab);
-    let compose = |command| site.compose(&["compose.playground.yaml"], command, "");
-    let service_ports = [9500, 9501, 9502].map(localhost);
-    let all = ["host1", "host2", "host3"];
-    compose("up --detach");
-    await_samples(site.host, service_ports, &all);
-    assert!(site.browse("/ui/").contains("<html"));
-
-    for change in [
-        "restart host2",
-        "restart hello2",
-        "up --detach --force-recreate",
-    ] {
-        compose(change);
-        await_samples(site.host, service_ports, &all);
-    }
-    let fail = Request::post("/health?status=500");
-    let response = site.host.request(localhost(8082), &fail);
-    response.expect("the sample responds");
-    await_samples(site.host, service_ports, &["host1", "host3"]);
-
-    compose("down");
-    for port in service_ports {
-        assert!(site.host.connect(port).is_err(), "{port} is still open");
-    }
 }
 
 /// The same command on each of two new hosts, and one request. `COLD_RUNS=5` repeats it five times and prints the

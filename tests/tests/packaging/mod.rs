@@ -1,7 +1,8 @@
 //! The package, the images and the systemd unit.
 
+mod dockerfile;
 mod images;
 mod life_cycle;
 pub(crate) mod package;
-mod site;
+pub(crate) mod site;
 mod systemd;

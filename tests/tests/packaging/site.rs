@@ -18,9 +18,9 @@ pub(super) fn localhost(port: u16) -> SocketAddr {
     (Ipv4Addr::LOCALHOST, port).into()
 }
 
-pub(super) struct Site<'lab> {
-    pub(super) host: &'lab Host,
-    pub(super) engine: Engine,
+pub(crate) struct Site<'lab> {
+    pub(crate) host: &'lab Host,
+    pub(crate) engine: Engine,
 }
 
 impl<'lab> Site<'lab> {
@@ -38,7 +38,7 @@ impl<'lab> Site<'lab> {
     }
 
     /// Builds `sidecar` and `sidecar:haproxy`. The base image has the user and the stop signal of Docker's official one.
-    pub(super) fn build_with_haproxy(&self, lab: &Lab) {
+    pub(crate) fn build_with_haproxy(&self, lab: &Lab) {
         let users = lab.write("passwd", "root:x:0:0::/:\nhaproxy:x:99:99::/:\n");
         let groups = lab.write("group", "root:x:0:\nhaproxy:x:99:\n");
         let files = [

@@ -1,0 +1,122 @@
+//! The `Dockerfile` at the root, and the set-ups that need nothing but Docker. Its base image has the binary under test in place
+//! of a compiler.
+
+use std::path::{Path, PathBuf};
+
+use blackbox::{Engine, IMAGE, Lab, Page, Request, project, require, sidecar, stripped};
+
+use super::site::{Site, localhost};
+use crate::{commands::demo::await_samples, fixtures::source::assert_parts};
+
+/// The programs that the Dockerfile and `packaging/pack image` run.
+const TOOLS: &str =
+    "bash cat cut date dirname install mkdir mktemp mv readelf realpath rm sh sha256sum stat tar";
+const CERTIFICATES: &str = "/etc/ssl/certs/ca-certificates.crt";
+
+/// A host whose engine has a substitute for the Dockerfile's default base image.
+fn with_base_image(lab: &Lab) -> Site<'_> {
+    let host = lab.host(0);
+    let engine = Engine::start(lab, host, "page");
+    let tools = TOOLS
+        .split(' ')
+        .map(|name| (require(name), format!("bin/{name}")));
+    let mut files = Vec::from_iter(tools);
+    files.extend([
+        (require("env"), "usr/bin/env".to_owned()),
+        (stripped(lab, &sidecar()).into(), "tmp/sidecar".to_owned()),
+        (PathBuf::from(CERTIFICATES), CERTIFICATES[1..].to_owned()),
+    ]);
+    let files = Vec::from_iter(
+        files
+            .iter()
+            .map(|(path, place)| (Path::new(path), &**place)),
+    );
+    engine.import_files(
+        lab,
+        "rust:1-bookworm",
+        &files,
+        &["ENV SIDECAR_BIN=/tmp/sidecar"],
+    );
+    Site { host, engine }
+}
+
+/// The settings of the image `sidecar`, and the names, modes and contents of its files.
+fn describe_image(lab: &Lab, site: &Site<'_>) -> String {
+    let settings = "{{.Config.Entrypoint}} {{.Config.Cmd}} {{.Config.Env}} {{.Config.WorkingDir}} {{.Config.Labels}} {{.Config.User}}";
+    let script = format!(
+        "export DOCKER_HOST={}; cd $(mktemp -d -p {})
+        docker image inspect --format '{settings}' sidecar
+        docker export $(docker create sidecar) | tar -x
+        find . -printf '%p %m %U\\n' | sort; find . -type f | sort | xargs sha256sum",
+        site.engine.url(),
+        lab.dir().display()
+    );
+    site.host.output(&["sh", "-ec", &script])
+}
+
+#[test]
+fn dockerfile_builds_the_packed_image() {
+    let lab = Lab::new(&["solo"]);
+    let site = with_base_image(&lab);
+    site.build(&lab);
+    let packed = describe_image(&lab, &site);
+    assert_parts(&packed, "./usr/local/bin/sidecar 755 0");
+    site.engine.cli("image rm --force sidecar");
+    site.run("docker build --quiet --tag sidecar ..", &[]);
+    assert_eq!(describe_image(&lab, &site), packed);
+}
+
+#[test]
+fn readme_reaches_a_service_with_docker_alone() {
+    let lab = Lab::new(&["solo"]);
+    let site = with_base_image(&lab);
+    site.engine.docker(&["tag", IMAGE, "nginx"]);
+    let [_package, container, labels] = &Page::read("README.md").part("## One host")[..] else {
+        panic!("expected three blocks");
+    };
+    let script = format!(
+        r#"sudo() {{ "$@"; }}
+        export DOCKER_HOST={} PATH=/usr/local/bin:/usr/bin:/bin
+        mount -t tmpfs none /usr/local/bin; cd {}
+        {}{}"#,
+        site.engine.url(),
+        project().display(),
+        container.text,
+        labels.text
+    );
+    let output = site
+        .host
+        .output(&["unshare", "--mount", "sh", "-ec", &script]);
+    assert!(output.ends_with("\npage"), "{output}");
+}
+
+/// Three hosts, reached by published ports of this one.
+#[test]
+fn playground_builds_its_image_and_follows_failed_checks_and_restarts() {
+    let lab = Lab::new(&["solo"]);
+    let site = with_base_image(&lab);
+    let compose = |command| site.compose(&["compose.playground.yaml"], command, "");
+    let service_ports = [9500, 9501, 9502].map(localhost);
+    let all = ["host1", "host2", "host3"];
+    compose("up --detach");
+    await_samples(site.host, service_ports, &all);
+    assert!(site.browse("/ui/").contains("<html"));
+
+    for change in [
+        "restart host2",
+        "restart hello2",
+        "up --detach --force-recreate",
+    ] {
+        compose(change);
+        await_samples(site.host, service_ports, &all);
+    }
+    let fail = Request::post("/health?status=500");
+    let response = site.host.request(localhost(8082), &fail);
+    response.expect("the sample responds");
+    await_samples(site.host, service_ports, &["host1", "host3"]);
+
+    compose("down");
+    for port in service_ports {
+        assert!(site.host.connect(port).is_err(), "{port} is still open");
+    }
+}
