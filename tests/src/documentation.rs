@@ -5,7 +5,7 @@
 //! `says TEXT` for expected output, `ends CODE` for the exit code, and `file PATH` for the content of a file:
 //! `<!-- test: web-02; says hello -->`.
 //!
-//! The tutorial's output is compared line by line; see [`Block::shows`]. Its commands run once, unless the comment has
+//! A tutorial's output is compared line by line; see [`Block::shows`]. Its commands run once, unless the comment has
 //! `repeats`.
 
 use std::{

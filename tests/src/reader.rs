@@ -59,13 +59,13 @@ impl<'lab> Reader<'lab> {
         let home = lab.dir().join("home");
         fs::create_dir(&home).expect("the lab's directory is writable");
         // Directories of a clone of the project.
-        for name in ["docs", "examples"] {
+        for name in ["docker", "docs", "examples"] {
             symlink(project().join(name), home.join(name))
                 .expect("the lab's directory is writable");
         }
         // The tests run as root already, and the real `sudo` would not find the program under test.
         fs::create_dir(lab.dir().join("bin")).expect("the lab's directory is writable");
-        lab.script("bin/sudo", "#!/bin/sh\nexec \"$@\"\n");
+        lab.script("bin/sudo", "#!/bin/sh\nexec env \"$@\"\n");
         let reader = Self {
             lab,
             home,
@@ -258,7 +258,10 @@ impl<'lab> Reader<'lab> {
     }
 
     /// The hosts on which the commands of a block run.
-    fn hosts_of(&self, page: &Page, block: &Block) -> Range<usize> {
+    ///
+    /// # Panics
+    /// When the lab lacks the host that the block names.
+    pub fn hosts_of(&self, page: &Page, block: &Block) -> Range<usize> {
         let hosts = self.lab.hosts();
         let named = block.note.host.as_ref().map(|name| {
             let place = hosts.iter().position(|host| host.name == *name);

@@ -34,10 +34,10 @@ fn readme_example_works_and_missing_commands_name_the_full_build() {
     );
 
     let _engines = engines(&lab, &reader);
-    let _database = respond(lab.host(0), 5432, "orders");
-    let example = "## Labels and a static file";
-    let static_file = Page::read("README.md").part(example).pop().unwrap();
-    reader.puts(0, "orders.json", &static_file.text);
+    let _database = respond(lab.host(1), 5432, "orders");
+    let static_file = Page::read("README.md").part("## The static file").remove(0);
+    let static_file = static_file.text.replace("10.0.0.9", "10.0.0.2");
+    reader.puts(0, "orders.json", &static_file);
     for (host, agent) in [
         (0, "STATIC_CONFIG_FILE=orders.json sidecar"),
         (1, "sidecar"),
@@ -45,8 +45,6 @@ fn readme_example_works_and_missing_commands_name_the_full_build() {
         reader.starts(host, agent);
         await_output(&reader, host, "sidecar members", " alive ", 1);
     }
-    reader.types(0, "sidecar invite", 0).unwrap();
-    reader.types(1, "sidecar join SIDECAR_JOIN=…", 0).unwrap();
-    reader.follows_part("README.md", example);
+    follow_readme(&mut reader);
     await_output(&reader, 1, "curl -s http://services:10432/", "orders", 1);
 }

@@ -3,6 +3,7 @@
 
 mod limits;
 mod minimal_build;
+mod set_ups;
 mod text;
 
 use std::{
@@ -27,34 +28,23 @@ use crate::fixtures::{
 const ASIDE: &[(&str, &str, &str)] = &[
     (
         "README.md",
-        "cargo run --profile demo -- demo",
+        "cargo run --profile demo -- demo   # three agents with sample services, at http://127.0.0.1:17777/",
         "commands/demo.rs::printed_commands_work_and_no_process_remains",
     ),
-    ("README.md", "cargo test", "it is a part of the suite"),
     (
         "README.md",
-        "packaging/pack deb",
+        "packaging/pack deb && sudo apt-get install ./dist/sidecar_0.8.0_amd64.deb",
         "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
     ),
     (
         "README.md",
-        "sudo apt-get install ~/sidecar_0.8.0_amd64.deb",
-        "packaging/package.rs::package_installs_a_running_agent_and_purge_leaves_nothing",
+        "sudo docker build -t sidecar .",
+        "packaging/dockerfile.rs::readme_reaches_a_service_with_docker_alone",
     ),
     (
-        "README.md",
-        "sudo docker run -d --name whoami -l ServiceName=hello -l ServicePort_80=9500 -l HealthCheck=Tcp traefik/whoami",
-        "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
-    ),
-    (
-        "README.md",
-        "echo 192.168.168.168 services | sudo tee -a /etc/hosts",
-        "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
-    ),
-    (
-        "README.md",
-        "curl -s http://services:9500/ http://services:9500/ | grep Hostname",
-        "documentation/mod.rs::readme_sets_up_private_cluster_in_four_commands",
+        "docs/start/install.md",
+        "docker compose --file docker/compose.playground.yaml up",
+        "packaging/dockerfile.rs::playground_builds_its_image_and_follows_failed_checks_and_restarts",
     ),
     (
         "README.md",
@@ -307,7 +297,6 @@ fn docker_pages_work_as_shown() {
     for part in ["## Firewall", "## Other distributions", "## Containers"] {
         reader.follows_part("docs/start/install.md", part);
     }
-    reader.follows_part("README.md", "## Labels and a static file");
     // The invitation is used up.
     let printed = reader.types(0, "sidecar join-token", 0);
     printed.expect("the line is printed");
@@ -429,7 +418,9 @@ fn laptop_page_works_as_shown() {
         "SIDECAR_DISCOVERY=docker,static",
     );
     await_output(&reader, 0, "sidecar services shop/db", " Alive ", 1);
-    follow(&mut reader, "docs/guides/laptops.md");
+    for part in ["## Giving a colleague access", "## Connecting"] {
+        reader.follows_part("docs/guides/laptops.md", part);
+    }
     await_output(&reader, 1, "curl -sf 127.0.0.1:10025", "web-01", 1);
     await_output(&reader, 0, "sidecar expel guest-ana", "is expelled", 1);
 }
@@ -447,6 +438,12 @@ fn dns_page_works_as_shown() {
     // The page queries the host's resolver before it describes its configuration.
     reader.puts(0, "/etc/resolv.conf", "nameserver 192.168.168.168\n");
     follow(&mut reader, "docs/discovery/dns.md");
+    // The table of clients.
+    let bash = "echo >/dev/tcp/services/awesome-svc";
+    reader.types(0, bash, 0).expect("Bash accepts the name");
+    let malformed_url = 3;
+    let curl = reader.types(0, "curl http://services:awesome-svc/", malformed_url);
+    curl.expect("curl rejects it");
 }
 
 #[test]
@@ -492,7 +489,15 @@ fn migration_from_go_sidecar_works_as_shown() {
     await_output(&reader, 1, request, "\nvia: ", 1);
 }
 
-/// The README leads from two hosts with Docker to balanced answers with at most four commands in a minute. A fifth gives the address its name.
+/// The README's commands for an agent that is already installed, on two hosts.
+fn follow_readme(reader: &mut Reader<'_>) {
+    let page = Page::read("README.md");
+    let labels = page.part("## One host").pop().expect("it has blocks");
+    reader.follows_block(&page, &labels);
+    reader.follows_part("README.md", "## A second host");
+}
+
+/// It takes less than a minute, with only the gossip port and the published ports open.
 #[test]
 fn readme_sets_up_private_cluster_in_four_commands() {
     let lab = hosts(&["web-01", "web-02"]);
@@ -508,30 +513,14 @@ fn readme_sets_up_private_cluster_in_four_commands() {
             reader.types(host, rules, 0).expect("the rules are valid");
         }
     }
-    let page = Page::read("README.md");
-    let parts = ["## Join two hosts", "## Labels and a static file"];
-    let blocks = parts.into_iter().flat_map(|part| page.part(part));
-    let commands: Vec<String> = blocks.filter_map(|block| block.script()).collect();
-    let [invite, join, container, name, requests] = &commands[..] else {
-        panic!("{commands:#?}");
-    };
     let begun = Instant::now();
     for host in 0..2 {
         reader.starts(host, "sidecar");
         await_output(&reader, host, "sidecar members", " alive ", 1);
     }
-    reader.types(0, invite, 0).expect("the line is printed");
-    reader.types(1, join, 0).expect("the host joins");
+    follow_readme(&mut reader);
+    await_output(&reader, 1, "curl -s http://services:9500/", "web-01", 1);
     for host in 0..2 {
-        reader
-            .types(host, container, 0)
-            .expect("the container starts");
-        reader.types(host, name, 0).expect("the name is added");
-    }
-    for host in 0..2 {
-        eventually("both containers answer", SETTLED, || {
-            contains(&reader.types(host, requests, 0)?, &["web-01", "web-02"])
-        });
         let overview = "curl -s localhost:7777/api/v2/overview";
         let overview = reader.types(host, overview, 0).expect("the API responds");
         assert!(overview.contains(r#""encrypted":true"#), "{overview}");

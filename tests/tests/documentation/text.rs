@@ -146,10 +146,10 @@ fn every_command_is_tested_or_exempt() {
         .and_then(|rest| rest.split_once("];"))
         .unwrap()
         .1;
-    let tutorial = fs::read_to_string(project().join("tests/tests/compose/tutorial.rs")).unwrap();
-    let calls = [calls, &tutorial].concat();
-    let mut in_manual = BTreeSet::new();
-    let mut in_readme = Vec::new();
+    let others = ["compose/tutorial.rs", "documentation/set_ups.rs"];
+    let others =
+        others.map(|file| fs::read_to_string(project().join("tests/tests").join(file)).unwrap());
+    let calls = calls.to_owned() + &others.concat();
     let mut unused = ASIDE.to_vec();
     for page in Page::all() {
         let commands = page.blocks().into_iter().filter_map(|block| block.script());
@@ -170,11 +170,6 @@ fn every_command_is_tested_or_exempt() {
                 .iter()
                 .all(|script| (*name, line.to_string()) != entry(script))
         });
-        if page.name == "README.md" {
-            in_readme = commands;
-            in_readme.retain(|script| !is_aside(script));
-            continue;
-        }
         if !commands.iter().all(is_aside) {
             assert!(
                 calls.contains(&format!("\"{}\"", page.name)),
@@ -182,15 +177,8 @@ fn every_command_is_tested_or_exempt() {
                 page.name
             );
         }
-        in_manual.extend(commands);
     }
     assert!(unused.is_empty(), "no page has {unused:?}");
-    for script in in_readme {
-        assert!(
-            in_manual.contains(&script),
-            "only the front page has {script:?}"
-        );
-    }
     for (_, line, reason) in ASIDE {
         if let Some((file, test)) = reason.split_once("::") {
             let source = fs::read_to_string(project().join("tests/tests").join(file)).unwrap();
@@ -232,7 +220,9 @@ fn every_variable_is_known_to_the_program() {
         let is_part =
             |char: char| char.is_ascii_uppercase() || char.is_ascii_digit() || char == '_';
         for word in page.text.split(|char| !is_part(char)) {
-            let is_ours = PREFIXES.iter().any(|prefix| word.starts_with(prefix));
+            // This one belongs to the build scripts.
+            let is_ours =
+                word != "SIDECAR_BIN" && PREFIXES.iter().any(|prefix| word.starts_with(prefix));
             // `SIDECAR_HAPROXY_…` stands for all variables with this prefix.
             let quoted = match word.ends_with('_') {
                 true => format!("\"{word}"),
