@@ -121,9 +121,8 @@ async fn remedied(
     });
     let others = other_servers(&lookup.servers, agent);
     if !is_usable(server) || others.is_empty() {
-        return problem.fix(
-            "give containers a name server that forwards the zone (docs/discovery/dns.md)",
-        );
+        return problem
+            .fix("give containers a name server that forwards the zone (docs/discovery/dns.md)");
     }
     let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
