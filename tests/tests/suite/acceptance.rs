@@ -12,7 +12,7 @@ fn rows() -> Vec<(&'static str, &'static str)> {
         let cells = line.strip_prefix("| ")?.strip_suffix(" |")?;
         cells.rsplit_once(" | ")
     });
-    let is_heading = |(statement, _): &(&str, &str)| ["Statement", "---"].contains(statement);
+    let is_heading = |(_, tests): &(&str, &str)| ["Test", "---"].contains(tests);
     rows.filter(|row| !is_heading(row)).collect()
 }
 
@@ -40,5 +40,5 @@ fn exists(name: &str) -> bool {
         "tests/tests"
     };
     let source = fs::read_to_string(project().join(directory).join(file)).unwrap_or_default();
-    source.contains(&format!("fn {test}() {{"))
+    source.contains(&format!("fn {test}("))
 }
