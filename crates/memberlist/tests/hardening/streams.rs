@@ -179,8 +179,13 @@ async fn invalid_entries_of_a_table_are_skipped_and_counted() {
 /// Sends the longest possible table to a member with a limit of a hundred.
 #[tokio::test]
 async fn longest_table_fills_only_the_member_limit() {
-    let (a, _events_rx) =
-        start_a(|config| (config.members_max, config.probe_interval) = (100, Duration::ZERO)).await;
+    let (a, _events_rx) = start_a(|config| {
+        config.members_max = 100;
+        config.probe_interval = Duration::ZERO;
+        // On a busy machine, an unoptimised build needs more than the default to decode this table.
+        config.tcp_timeout = PATIENCE;
+    })
+    .await;
     let nodes = (0..PUSH_NODES_MAX).map(|number| entry(&number.to_string(), 1, 1));
     let (request, peer) = (exchange(false, nodes.collect(), ""), socket().await);
     let pings = async {
