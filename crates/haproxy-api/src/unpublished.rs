@@ -2,6 +2,7 @@
 
 use catalog::{Protocol, Service};
 use problem::Problem;
+use routes::PrivatePort;
 
 /// A service port that HAProxy cannot route to the instances of one host.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -9,8 +10,7 @@ pub(super) struct UnpublishedPort {
     pub(super) service: String,
     hostname: String,
     service_port: u16,
-    /// `None` if the port is published, but only at a loopback address.
-    container_port: Option<u16>,
+    port: PrivatePort,
 }
 
 impl UnpublishedPort {
@@ -24,7 +24,7 @@ impl UnpublishedPort {
             service: record.name.clone(),
             hostname: record.hostname.clone(),
             service_port: port.service_port,
-            container_port: (!port.is_tunnel_to_loopback()).then_some(port.port),
+            port: PrivatePort::at(&port.ip, port.port),
         })
     }
 
@@ -34,6 +34,6 @@ impl UnpublishedPort {
             "HAProxy does not serve {service} at {hostname} on service port {service_port}"
         );
         let problem = Problem::warning("route", what).about(service);
-        routes::needs_published_port(problem, self.container_port)
+        self.port.explain(problem)
     }
 }

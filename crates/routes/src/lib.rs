@@ -63,7 +63,7 @@ pub use project_routes::{Availability, NamedService, NamedServices};
 pub use router::Router;
 pub use scrape_targets::{ScrapeTarget, ScrapeTargets, scrape_port};
 pub use tunnels::{Destination, GuestTarget, Onward, Target, Tunneled, Tunnels};
-pub use unrouted_problems::{needs_published_port, only_backups};
+pub use unrouted_problems::{PrivatePort, only_backups};
 pub use view::{RouteDeriver, View, routing_begins};
 
 use std::{

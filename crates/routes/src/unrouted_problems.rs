@@ -3,7 +3,7 @@
 use catalog::Port;
 use problem::Problem;
 
-use super::{Exclusion, ExclusionReason, data_homes};
+use super::{Exclusion, ExclusionReason, data_homes, instance_address::is_loopback};
 
 /// Returns the problem of a service whose instances are all backups.
 pub fn only_backups(service: &str) -> Problem {
@@ -14,18 +14,36 @@ pub fn only_backups(service: &str) -> Problem {
               Backup=true is meant for another tool, add SidecarBackup=false")
 }
 
-/// Adds cause and remedy to the problem of a proxy that has no tunnels. `container_port` is `None` for a port that is published
-/// at a loopback address.
-pub fn needs_published_port(problem: Problem, container_port: Option<u16>) -> Problem {
-    match container_port {
-        Some(port) => problem
-            .because(format!("port {port} of its container is not published"))
-            .fix(format!(
-                "publish the port by starting the container with -p {port}"
-            )),
-        None => problem
-            .because("its port is published only at a loopback address")
-            .fix("publish the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT"),
+/// The reason why a proxy without tunnels cannot reach a private port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum PrivatePort {
+    /// The container does not publish this port.
+    Unpublished(u16),
+    /// It is published only at a loopback address.
+    OnLoopback,
+}
+
+impl PrivatePort {
+    /// Classifies the private port that a record has at `ip` and `port`.
+    pub fn at(ip: &str, port: u16) -> Self {
+        match ip.parse().is_ok_and(|ip| is_loopback(&ip)) {
+            true => Self::OnLoopback,
+            false => Self::Unpublished(port),
+        }
+    }
+
+    /// Adds cause and remedy to the proxy's problem.
+    pub fn explain(self, problem: Problem) -> Problem {
+        match self {
+            Self::Unpublished(port) => problem
+                .because(format!("port {port} of its container is not published"))
+                .fix(format!(
+                    "publish the port by starting the container with -p {port}"
+                )),
+            Self::OnLoopback => problem
+                .because("its port is published only at a loopback address")
+                .fix("publish the port to every machine: -p PORT, not -p 127.0.0.1:…:PORT"),
+        }
     }
 }
 

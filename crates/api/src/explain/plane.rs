@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use control::kernel::KernelState;
 use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
-use routes::Intake;
+use routes::{Intake, PrivatePort};
 
 use super::{DOCTOR, LISTED_MAX, World, local_ports};
 use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};
@@ -83,9 +83,8 @@ fn unpublished(route: &Route, world: &World) -> Vec<Finding> {
     let problems = private.take(LISTED_MAX).map(|(instance, port)| {
         let (service, hostname) = (&instance.name, &instance.hostname);
         let what = format!("`sidecar haproxy-api` does not serve {service} at {hostname}");
-        let is_loopback = port.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
-        let container_port = (!is_loopback).then_some(port.port);
-        routes::needs_published_port(Problem::warning("proxy", what), container_port).into()
+        let problem = Problem::warning("proxy", what);
+        PrivatePort::at(&port.ip, port.port).explain(problem).into()
     });
     problems.collect()
 }
