@@ -15,12 +15,20 @@ use std::{
 
 use tokio::time::{Instant, sleep};
 
-use super::{LINGER_MAX, error_responses::ProxyError, retry::AttemptError};
+use super::{
+    LINGER_MAX,
+    error_responses::ProxyError,
+    retry::{Attempt, AttemptError},
+};
 use crate::builtin::{limits::Limits, tcp::copy::CopyError};
 
 /// An endpoint that closes the connection within this time after its response has no use for the body. One that closes
 /// later has failed while it was reading.
 const DECLINE_WITHIN: Duration = Duration::from_millis(250);
+
+/// Pause of an accepted upload after which the log warns. The upload is not discarded, since an endpoint that never reads it
+/// looks like one that is busy.
+const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
 /// Returns whether a response with this status accepts the request, so that the endpoint may need all of its body.
 pub(super) fn accepts(status: u16) -> bool {
@@ -100,16 +108,31 @@ impl<'a> Upload<'a> {
     }
 
     /// Sends the rest of the body after the end of a response with this `status`, until no data moves for `pause_max`.
-    pub(super) async fn finish(&mut self, status: u16, pause_max: Duration) -> UploadEnd {
+    pub(super) async fn finish(
+        &mut self,
+        status: u16,
+        pause_max: Duration,
+        attempt: &Attempt<'_>,
+    ) -> UploadEnd {
         let (progress, responded) = (self.progress, Instant::now());
         let mut pause = pin!(sleep(pause_max));
+        let mut stall = pin!(sleep(STALL_WARNING_AFTER));
+        let mut should_warn = accepts(status);
         let sending = poll_fn(|cx| {
             self.advance(cx)?;
             if progress.has_ended() {
                 return Poll::Ready(Ok(()));
             }
             if progress.has_moved.swap(false, Relaxed) {
-                pause.as_mut().reset(Instant::now() + pause_max);
+                let now = Instant::now();
+                pause.as_mut().reset(now + pause_max);
+                stall.as_mut().reset(now + STALL_WARNING_AFTER);
+            }
+            if should_warn && stall.as_mut().poll(cx).is_ready() {
+                should_warn = false;
+                attempt
+                    .port
+                    .log_stalled_upload(attempt.selected.destination());
             }
             pause.as_mut().poll(cx).map(Ok)
         });
@@ -151,7 +174,7 @@ pub(super) struct Progress {
     /// Whether data was sent since [`Upload::finish`] last checked.
     has_moved: AtomicBool,
     /// Whether the endpoint has announced that it may not read all of the body.
-    pub(super) may_be_declined: AtomicBool,
+    may_be_declined: AtomicBool,
     /// Whether the end of the client's half of the connection was forwarded to the endpoint.
     pub(super) is_half_closed: AtomicBool,
     /// Whether the client has waited for a while, and then closed its connection or its half.
@@ -174,6 +197,11 @@ impl Progress {
     /// Records that a part of the body was sent.
     pub(super) fn record_data(&self) {
         self.has_moved.store(true, Relaxed);
+    }
+
+    /// Records that the endpoint will close the connection or the stream, and so may not read all of the body.
+    pub(super) fn record_closing(&self) {
+        self.may_be_declined.store(true, Relaxed);
     }
 
     /// Records the end of the body.

@@ -49,6 +49,8 @@ pub(super) struct ServedPort {
     is_closed: AtomicBool,
     /// Responses that were malformed or exceeded a limit, for the log.
     rejected_responses: Mutex<RepeatedFailure>,
+    /// Accepted uploads that make no progress, for the log.
+    stalled_uploads: Mutex<RepeatedFailure>,
 }
 
 #[derive(Debug, Default)]
@@ -75,6 +77,7 @@ impl ServedPort {
             is_sticky: AtomicBool::new(false),
             is_closed: AtomicBool::new(false),
             rejected_responses: Mutex::default(),
+            stalled_uploads: Mutex::default(),
         }
     }
 
@@ -99,6 +102,17 @@ impl ServedPort {
             tracing::warn!(
                 service = self.service(), port = self.address.port(), %endpoint,
                 "a response is not forwarded: {reason}"
+            );
+        }
+    }
+
+    /// Logs that an upload makes no progress after `endpoint` has accepted it.
+    pub(super) fn log_stalled_upload(&self, endpoint: Destination) {
+        if lock(&self.stalled_uploads).begins(Instant::now()) {
+            tracing::warn!(
+                service = self.service(), port = self.address.port(), %endpoint,
+                remedy = "an instance that does not read the request body has to close the connection after its response",
+                "an upload has stalled after a successful response, so its client may be blocked"
             );
         }
     }

@@ -4,7 +4,6 @@ use std::{
     future::poll_fn,
     io,
     pin::pin,
-    sync::atomic::Ordering::Relaxed,
     task::{Context, Poll, ready},
     time::Instant,
 };
@@ -81,8 +80,9 @@ pub(in super::super) async fn forward(
             // HTTP/2 has no upgrade.
             return Err(failed(ProxyError::unrequested_upgrade().into()));
         }
-        let closes = head.keep_alive.is_none();
-        progress.may_be_declined.store(closes, Relaxed);
+        if head.keep_alive.is_none() {
+            progress.record_closing();
+        }
         let mut body = ResponseBody {
             from: endpoint.from,
             relay: BodyRelay::new(Sender::Endpoint, head.framing, BodyEncoding::Plain),

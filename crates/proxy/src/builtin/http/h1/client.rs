@@ -287,7 +287,8 @@ impl H1Client<'_> {
                 return Ok(None);
             }
             if !progress.is_whole()
-                && boxed_cold(self.finish_upload(&mut upload, &mut head)).await == UploadEnd::Lost
+                && boxed_cold(self.finish_upload(&mut upload, &mut head, attempt)).await
+                    == UploadEnd::Lost
             {
                 exchange.call.fail();
                 exchange.record_body(body.data_bytes, false);
@@ -303,7 +304,12 @@ impl H1Client<'_> {
     }
 
     /// Sends the rest of the request after the end of the response, and updates in `head` which connections are kept.
-    async fn finish_upload(&self, upload: &mut Upload<'_>, head: &mut Response) -> UploadEnd {
+    async fn finish_upload(
+        &self,
+        upload: &mut Upload<'_>,
+        head: &mut Response,
+        attempt: &Attempt<'_>,
+    ) -> UploadEnd {
         // Without `100 Continue`, the client of a rejected request sends no body.
         if self.head.expects_continue && !accepts(head.status) {
             return UploadEnd::Abandoned;
@@ -312,11 +318,11 @@ impl H1Client<'_> {
         if !head.keeps_client && self.to.half.shutdown().await.is_err() {
             return UploadEnd::Abandoned;
         }
-        let closes = head.keep_alive.is_none();
-        upload.progress.may_be_declined.store(closes, Relaxed);
-        let end = upload
-            .finish(head.status, pause_max(head.status, &self.shared.limits))
-            .await;
+        if head.keep_alive.is_none() {
+            upload.progress.record_closing();
+        }
+        let pause_max = pause_max(head.status, &self.shared.limits);
+        let end = upload.finish(head.status, pause_max, attempt).await;
         head.keeps_client &= matches!(end, UploadEnd::Whole | UploadEnd::Declined);
         // The connection of a login serves no other client.
         head.keep_alive.take_if(|_| self.login.is_none());

@@ -212,7 +212,8 @@ impl H2Client<'_> {
         let _ = self.respond.send_informational(prepared(head));
     }
 
-    /// Relays the final response. Returns whether it is complete, and has ended after the upload.
+    /// Relays the final response. Returns whether the connection to the endpoint can be reused: the upload was complete before the
+    /// response, and neither has failed.
     pub(in super::super) async fn send_response(
         &mut self,
         mut head: response::Parts,
@@ -251,7 +252,7 @@ impl H2Client<'_> {
         let mut outcome = upload.beside(pin!(sending)).await;
         let is_uploaded = upload.progress.is_whole();
         if keeps_uploading && !is_uploaded && outcome.is_ok() {
-            outcome = boxed_cold(self.finish_upload(upload, &mut to, status)).await;
+            outcome = boxed_cold(self.finish_upload(upload, &mut to, status, attempt)).await;
         }
         exchange.record_body(body.received_bytes(), outcome.is_ok());
         if let Err(CopyError::From(error)) = &outcome {
@@ -277,16 +278,17 @@ impl H2Client<'_> {
         upload: &mut Upload<'_>,
         to: &mut SendStream<Bytes>,
         status: u16,
+        attempt: &Attempt<'_>,
     ) -> Result<(), CopyError> {
         self.has_late_upload = true;
         let _late = Tally::new(&self.connection.late_uploads);
         let finishing = async {
             if status < 400 {
                 let pause_max = pause_max(status, &self.connection.shared.limits);
-                return upload.finish(status, pause_max).await;
+                return upload.finish(status, pause_max, attempt).await;
             }
             let stopping = sleep(STOP_TIMEOUT);
-            let end = upload.finish(status, STOP_TIMEOUT).await;
+            let end = upload.finish(status, STOP_TIMEOUT, attempt).await;
             if end != UploadEnd::Whole {
                 stopping.await;
             }

@@ -44,8 +44,9 @@ pub(super) async fn forward(
         if sent.is_err() {
             // An endpoint that needs no more of the body says so with this code (RFC 9113, 8.1).
             let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;
-            let is_declined = matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR)));
-            progress.may_be_declined.store(is_declined, Relaxed);
+            if matches!(reset, Poll::Ready(Ok(Reason::NO_ERROR))) {
+                progress.record_closing();
+            }
         }
         progress.end(sent)
     });
