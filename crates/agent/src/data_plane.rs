@@ -232,25 +232,23 @@ impl Agent {
     /// Like [`bind_ip`], but does not add the address of a seed: with that address on this host, too, the seed would
     /// be unreachable from here.
     fn bind(&self, wanted: IpAddr, plane: &str) -> IpAddr {
+        let wanted = self.config.substitute_for(wanted).unwrap_or(wanted);
         let mut seeds = self.config.seeds.iter();
         let is_seed = seeds.any(|seed| seed.host == wanted.to_string());
-        let (bind, problem) =
-            if self.config.accepts_loopback() && !bind_address::is_available(wanted) {
-                bind_address::for_plane(bind_address::loopback(wanted), plane)
-            } else if is_seed && !bind_address::is_present(wanted) {
-                let problem = bind_address::not_added(
-                    wanted,
-                    "a seed has this address, so it belongs to another host",
-                );
-                let remedy =
-                    "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
-                (
-                    bind_address::loopback(wanted),
-                    Some(problem.fix(remedy).run("")),
-                )
-            } else {
-                bind_address::for_plane(wanted, plane)
-            };
+        let (bind, problem) = if is_seed && !bind_address::is_present(wanted) {
+            let problem = bind_address::not_added(
+                wanted,
+                "a seed has this address, so it belongs to another host",
+            );
+            let remedy =
+                "set SIDECAR_BIND_IP to an address that no host has, the same on every host";
+            (
+                bind_address::loopback(wanted),
+                Some(problem.fix(remedy).run("")),
+            )
+        } else {
+            bind_address::for_plane(wanted, plane)
+        };
         self.publish_bind(bind);
         self.spawn(bind_address::maintain(bind, problem));
         bind

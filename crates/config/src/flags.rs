@@ -89,14 +89,20 @@ impl AgentFlags {
     /// Like [`Self::resolve`], with the requirements of a purpose.
     pub fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
         let environment = environment();
-        let plain = Config::resolve_for(
-            Purpose::Keyless,
-            &self.settings.0,
-            &environment,
-            &hostname(),
-        );
-        let directories = plain.map(|config| UserDirectories::find(&config, &environment));
-        self.resolve_in(purpose, &directories.unwrap_or_default())
+        let plain = || {
+            Config::resolve_for(
+                Purpose::Keyless,
+                &self.settings.0,
+                &environment,
+                &hostname(),
+            )
+            .ok()
+        };
+        let is_root = rustix::process::geteuid().is_root();
+        self.resolve_in(
+            purpose,
+            &UserDirectories::find(is_root, plain, &environment),
+        )
     }
 
     /// The same with the directories of a running agent, which keeps those of its start.

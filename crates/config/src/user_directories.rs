@@ -8,12 +8,14 @@
 use std::{
     collections::BTreeMap,
     fs::{self, File},
+    net::IpAddr,
     path::{Path, PathBuf},
 };
 
 use control::{haproxy::HaproxyMode, kinds::Kind};
 use host::files::private_directory::{self, DirectoryError};
 use keys::store::{join_line_file::LINE_FILE, state_files::KEYS_FILE};
+use net::bind_address;
 use problem::shell_word;
 
 use super::{
@@ -54,13 +56,24 @@ enum ReadableState {
 }
 
 impl UserDirectories {
-    /// Returns the directories of an agent that this process would start with `config`. Changes nothing.
-    pub(super) fn find(config: &Config, environment: &BTreeMap<String, String>) -> Self {
-        let is_root = rustix::process::geteuid().is_root();
+    /// Returns the directories of an agent that this process would start with `config`, which is `None` if it is invalid.
+    /// Changes nothing.
+    pub(super) fn find(
+        is_root: bool,
+        config: impl FnOnce() -> Option<Config>,
+        environment: &BTreeMap<String, String>,
+    ) -> Self {
+        // `sudo` may keep the variables of its caller.
+        if is_root {
+            return Self::default();
+        }
+        let Some(config) = config() else {
+            return Self::default();
+        };
         let Candidates {
             mut state,
             mut haproxy,
-        } = Candidates::of(config, environment, is_root);
+        } = Candidates::of(&config, environment);
         let default = Path::new(STATE_DIR.variable.default);
         state.retain(|own| {
             private_directory::is_unwritable(default)
@@ -113,12 +126,8 @@ impl UserDirectories {
 }
 
 impl Candidates {
-    fn of(config: &Config, environment: &BTreeMap<String, String>, is_root: bool) -> Self {
+    fn of(config: &Config, environment: &BTreeMap<String, String>) -> Self {
         let mut candidates = Self::default();
-        // `sudo` may keep the variables of its caller.
-        if is_root {
-            return candidates;
-        }
         let (port, state_home) = (config.gossip_bind.port(), state_home(environment));
         if config.is_unset(STATE_DIR.name()) {
             let name = format!("agent-{port}");
@@ -202,9 +211,14 @@ impl Config {
             .is_some_and(|setting| setting.origin == ValueOrigin::Default)
     }
 
-    /// Returns whether 127.0.0.1 is a full substitute for a bind address that the agent cannot add. The agent of a user
-    /// serves the programs of that user. One that is set up for the whole host also has to serve its containers.
-    pub fn accepts_loopback(&self) -> bool {
+    /// Returns the loopback address, if the agent cannot add `bind_ip` and does not need it.
+    pub fn substitute_for(&self, bind_ip: IpAddr) -> Option<IpAddr> {
+        (self.accepts_loopback() && !bind_address::is_available(bind_ip))
+            .then(|| bind_address::loopback(bind_ip))
+    }
+
+    /// The agent of a user serves the programs of that user. One that is set up for the whole host also has to serve its containers.
+    fn accepts_loopback(&self) -> bool {
         self.user_directories.state.is_some() && self.is_unset(BIND_IP.name())
     }
 }
@@ -244,7 +258,7 @@ mod tests {
     const HAPROXY: (&str, &str) = ("SIDECAR_PROXY", "haproxy");
 
     fn candidates(variables: &[(&str, &str)]) -> Vec<String> {
-        let found = Candidates::of(&config(variables), &environment(variables), false);
+        let found = Candidates::of(&config(variables), &environment(variables));
         let paths = found.state.iter().chain(&found.haproxy);
         paths.map(|path| path.display().to_string()).collect()
     }
@@ -271,9 +285,9 @@ mod tests {
 
     #[test]
     fn root_and_set_variables_get_no_user_directory() {
-        let variables = [HOME, HAPROXY];
-        let of_root = Candidates::of(&config(&variables), &environment(&variables), true);
-        assert_eq!(of_root, Candidates::default());
+        let unread = || panic!("root needs no settings for this");
+        let of_root = UserDirectories::find(true, unread, &environment(&[HOME, HAPROXY]));
+        assert_eq!(of_root, UserDirectories::default());
         let no_state = ("SIDECAR_STATE_DIR", "");
         for variables in [
             &[HAPROXY][..],

@@ -10,7 +10,8 @@
 //!
 //! HAProxy is a separate process that outlives the agent. The agent changes nothing before the first
 //! routes are decided, and removes nothing when it ends. Only if the agent leaves the cluster does a
-//! HAProxy in runtime mode, or one in a container that ends with the agent, finish its connections and exit as well. An agent with another data plane ends it (`succession`).
+//! HAProxy in runtime mode, or one in a container that ends with the agent, finish its connections and exit as well. An agent with
+//! another data plane ends it (`succession`).
 //!
 //! HAProxy's own state is the truth, and an invalid file is never put in place.
 

@@ -39,6 +39,8 @@ impl Process {
     }
 
     /// Returns the processes of the pid file that run. In runtime mode that is the master.
+    ///
+    /// Also passes them to the reaper: a reload overwrites the file, so a later reading could miss a process.
     pub(crate) fn pids(&self) -> Vec<Pid> {
         let mut pids = read_pids(&self.config.pid_file);
         pids.retain(|pid| {

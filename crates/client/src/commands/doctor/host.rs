@@ -74,11 +74,12 @@ fn bind_ip(config: &Config) -> Finding {
         Ok(()) => {
             format!("{wanted} is not on any interface yet; an agent started by this user adds it")
         }
-        Err(_) if config.accepts_loopback() => {
-            let used = bind_address::loopback(wanted);
-            format!("an agent started by this user cannot add {wanted}, so it serves on {used}")
-        }
-        Err(reason) => return bind_address::not_added(wanted, &reason).into(),
+        Err(reason) => match config.substitute_for(wanted) {
+            Some(used) => {
+                format!("an agent started by this user cannot add {wanted}, so it serves on {used}")
+            }
+            None => return bind_address::not_added(wanted, &reason).into(),
+        },
     };
     Finding::ok("bind-ip", what)
 }
