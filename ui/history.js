@@ -55,10 +55,12 @@ function row(event) {
   const change = event.kind !== "instance"
     ? [make("span", { text: HOST_STATES[event.state] || ROSTER_ACTIONS[event.action] || KINDS[event.kind] || event.state || event.kind })]
     : [make("span", { class: "faint", text: shownStatus(event.previous) }), make("span", { class: "arrow", "aria-hidden": "true", text: "→" }), statusWord(shownStatus(event.status))];
+  const moves = (event.address_changes || []).map(({ from, to }) => `address ${from} → ${to}`);
+  const reason = moves.concat(event.reason || []).join("; ");
   return make("li", {},
     make("time", { datetime: event.at, title: event.at, text: clock(Date.parse(event.at)) }),
     make("span", { class: "of-change" }, ...change),
-    make("span", { class: "of-service", title: event.reason || "", text: event.reason || "" }),
+    make("span", { class: "of-service", title: reason, text: reason }),
     make("span", { class: "of-host", text: event.host }),
     make("span", { class: "mono of-id", text: event.id || "" }),
     make("span", { class: "of-version", text: event.version || "" }),

@@ -2,7 +2,10 @@
 
 use std::sync::Arc;
 
-use crate::{Service, Status, Timestamp};
+use schemars::JsonSchema;
+use serde::{Deserialize, Serialize};
+
+use crate::{Port, Service, Status, Timestamp};
 
 /// Material change of an instance, which is more than a refresh.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -11,9 +14,92 @@ pub struct Change {
     pub service: Arc<Service>,
     /// Previous status; [`Status::Unknown`] for an instance never seen.
     pub previous: Status,
+    /// Ports that have moved to another address.
+    pub address_changes: Vec<AddressChange>,
     /// The state's `LastChanged` at the change.
     pub time: Timestamp,
     /// Whether this host derived the change from a membership change or from the passing of time, rather than from a
     /// received record. The record's stamp is then not the time of the change.
     pub derived: bool,
+}
+
+impl Change {
+    /// Creates a derived change from the instance as readers saw it `before`, if they did.
+    pub fn derived(before: Option<&Service>, service: Arc<Service>, time: Timestamp) -> Self {
+        Self {
+            previous: before.map_or(Status::Unknown, |before| before.status),
+            address_changes: before
+                .map_or_else(Vec::new, |before| AddressChange::between(before, &service)),
+            service,
+            time,
+            derived: true,
+        }
+    }
+}
+
+/// A port of an instance that has moved to another address, as after the failover of a database with a DNS name.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
+pub struct AddressChange {
+    /// The old address, as `IP:PORT`.
+    pub from: String,
+    /// The new address.
+    pub to: String,
+}
+
+impl AddressChange {
+    /// Compares the public service ports in two records of a running instance.
+    pub fn between(before: &Service, after: &Service) -> Vec<Self> {
+        if before.is_tombstone() || after.is_tombstone() {
+            return Vec::new();
+        }
+        let pairs = before.public_ports().zip(after.public_ports());
+        let moved = pairs.filter(|(old, new)| {
+            let is_same_port = (&old.kind, old.service_port) == (&new.kind, new.service_port);
+            is_same_port && new.service_port != 0 && (&old.ip, old.port) != (&new.ip, new.port)
+        });
+        let address = |port: &Port| match port.ip.contains(':') {
+            true => format!("[{}]:{}", port.ip, port.port),
+            false => format!("{}:{}", port.ip, port.port),
+        };
+        Vec::from_iter(moved.map(|(old, new)| Self {
+            from: address(old),
+            to: address(new),
+        }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::{Access, service::tests::service};
+
+    fn at(ip: &str, status: Status, access: Access) -> Service {
+        let mut record = service("a", "1", 1, status);
+        let port = &mut record.ports.as_mut().unwrap()[0];
+        (port.ip, port.port, port.service_port, port.access) = (ip.into(), 5432, 10_432, access);
+        record
+    }
+
+    #[test]
+    fn only_public_ports_of_a_running_instance_change_their_address() {
+        let before = at("10.0.0.1", Status::Alive, Access::Public);
+        let changes = |after| AddressChange::between(&before, &after);
+        let expected = AddressChange {
+            from: "10.0.0.1:5432".into(),
+            to: "[fd00::2]:5432".into(),
+        };
+        assert_eq!(
+            changes(at("fd00::2", Status::Draining, Access::Public)),
+            [expected]
+        );
+        assert_eq!(
+            changes(at("10.0.0.1", Status::Unhealthy, Access::Public)),
+            []
+        );
+        assert_eq!(
+            changes(at("10.0.0.2", Status::Tombstone, Access::Public)),
+            []
+        );
+        assert_eq!(changes(at("10.0.0.2", Status::Alive, Access::Tunnel)), []);
+    }
 }

@@ -38,7 +38,7 @@ mod timestamp;
 mod traits;
 mod tunnel;
 
-pub use change::Change;
+pub use change::{AddressChange, Change};
 pub use claims::{Claimants, PortClaim};
 pub use departed::{DEPARTED_LIFESPAN, DepartedHost, Departure};
 pub use digest::{

@@ -18,6 +18,9 @@ pub struct LocalHost {
     pub address: Option<IpAddr>,
     /// Ports at `address` that this host reaches at the address of an interface instead, as it is behind NAT.
     pub local_ports: BTreeMap<(Protocol, u16), IpAddr>,
+    /// Ports at `address` that this host reaches at a loopback address instead: the static file has them under one of the
+    /// `own_names`, and their servers may admit local clients only from there.
+    pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// Address of the services, which every host has for itself.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may have the same.
@@ -48,6 +51,10 @@ pub struct LocalHost {
     pub containers: BTreeMap<String, PrivateContainer>,
     /// Addresses that this host announces for the DNS names in its static file, by lower-case name.
     pub static_addresses: BTreeMap<String, IpAddr>,
+    /// Those of these names that are the host's own, and resolve to a loopback address.
+    pub own_names: BTreeSet<String>,
+    /// IDs of the instances with such DNS names that are unhealthy, and have failed their latest check.
+    pub failing_targets: BTreeSet<String>,
     /// Services that Compose runs here without the file of `sidecar compose`, as `PROJECT/SERVICE`.
     pub unshared_services: BTreeSet<String>,
     /// The homes of services with data, as far as this host knows them.
@@ -71,7 +78,11 @@ impl LocalHost {
 
     /// Returns the address at which this host reaches a port that one of its own instances announces.
     pub fn way_to(&self, protocol: Protocol, announced: SocketAddr) -> SocketAddr {
-        let local = self.local_ports.get(&(protocol, announced.port()));
+        let port = (protocol, announced.port());
+        let local = self
+            .loopback_ports
+            .get(&port)
+            .or_else(|| self.local_ports.get(&port));
         let local = local.filter(|_| self.address == Some(announced.ip()));
         local.map_or(announced, |ip| SocketAddr::new(*ip, announced.port()))
     }

@@ -503,12 +503,9 @@ impl State {
         }
         view.version += 1;
         let time = view.last_changed;
-        let changes = changed.into_iter().map(|(service, previous)| Change {
-            service,
-            previous,
-            time,
-            derived: true,
-        });
+        let changes = changed.into_iter();
+        let changes =
+            changes.map(|(service, before)| Change::derived(before.as_deref(), service, time));
         changes.collect()
     }
 }

@@ -7,6 +7,8 @@
 //! Go Sidecar crashes if the ports of one instance are the beginning of those of another. The entry could cause that in a record
 //! with `PrivatePorts`. No other host routes such ports, so that record has the key `Traits`, as all have in the API.
 
+use std::net::IpAddr;
+
 use crate::{Access, ClaimState, Port, Sticky};
 
 /// Beginning of the type of the entry.
@@ -17,6 +19,7 @@ const COPY: &str = "copy";
 const STICKY: &str = "sticky";
 const BACKUP: &str = "backup";
 const CLOSE: &str = "close";
+const FORMER: &str = "former";
 const ANYWHERE: &str = "anywhere";
 const OBSERVED: &str = "observed";
 const REFUSES: &str = "refuses";
@@ -117,6 +120,21 @@ impl Traits {
         self.add(CLOSE, "");
     }
 
+    /// Addresses that its DNS names have left. With [`Self::closes`], the connections to them are closed.
+    pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let addresses = self.value(FORMER).unwrap_or_default().split(',');
+        addresses.filter_map(|address| address.parse().ok())
+    }
+
+    /// Replaces the [`Self::former_addresses`].
+    pub fn set_former_addresses(&mut self, addresses: &[IpAddr]) {
+        self.remove(FORMER);
+        if !addresses.is_empty() {
+            let addresses = Vec::from_iter(addresses.iter().map(IpAddr::to_string));
+            self.add(FORMER, &addresses.join(","));
+        }
+    }
+
     /// Whether it is published at a loopback address, and has `Locality=any`. For other instances that is the default.
     pub fn is_used_anywhere(&self) -> bool {
         self.value(ANYWHERE).is_some()
@@ -170,8 +188,7 @@ impl Traits {
 
     /// Removes [`Self::is_fallback`], so that only its status counts.
     pub fn clear_fallback(&mut self) {
-        let words: Vec<&str> = self.0.split(' ').filter(|word| *word != FALLBACK).collect();
-        self.0 = words.join(" ").into();
+        self.remove(FALLBACK);
     }
 
     /// Whether it drains only because a deploy holds it back. The next agent of its host must not continue that as a drain.
@@ -205,6 +222,12 @@ impl Traits {
             value => format!("{name}={}", value.replace(' ', "")),
         };
         self.0 = format!("{} {word}", self.0).trim_start().into();
+    }
+
+    fn remove(&mut self, name: &str) {
+        let words = self.0.split(' ');
+        let kept = words.filter(|word| word.split('=').next() != Some(name));
+        self.0 = Vec::from_iter(kept).join(" ").into();
     }
 
     /// Returns their entry in the `Ports` of gossip, unless there are none.
@@ -272,6 +295,18 @@ mod tests {
         let text = encode_service(&record);
         assert!(text.contains(r#""Ports":[]"#), "{text}");
         assert_eq!(decode_service(text.as_bytes()).unwrap(), record);
+    }
+
+    #[test]
+    fn former_addresses_are_replaced_without_a_trace() {
+        let mut record = database();
+        let addresses = ["10.0.0.1", "fd00::2"].map(|address| address.parse().unwrap());
+        record.traits.set_former_addresses(&addresses[..1]);
+        record.traits.set_former_addresses(&addresses);
+        let relayed = decode_service(encode_service(&record).as_bytes()).unwrap();
+        assert!(relayed.traits.former_addresses().eq(addresses));
+        record.traits.set_former_addresses(&[]);
+        assert_eq!(record, database());
     }
 
     #[test]

@@ -210,6 +210,7 @@ fn listener_event_matches_recording() {
     let change = Change {
         service: Arc::new(json::decode_service(event["Service"].to_string().as_bytes()).unwrap()),
         previous: Status::from_wire(event["PreviousStatus"].as_i64().unwrap()),
+        address_changes: Vec::new(),
         time: time(&event["Time"]),
         derived: false,
     };

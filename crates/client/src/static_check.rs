@@ -7,7 +7,7 @@
 use std::{
     collections::BTreeSet,
     path::PathBuf,
-    time::{Instant, SystemTime},
+    time::{Duration, Instant, SystemTime},
 };
 
 use api::http::routes_document;
@@ -21,6 +21,9 @@ use health::CheckStatus;
 use net::resolver::Resolver;
 use routes::Routes;
 use tokio::sync::watch;
+
+/// Maximum wait for the DNS names. The timeouts of resolv.conf usually end it earlier, with the reason.
+const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Services, checks and routes that an agent would derive from a file.
 #[derive(Debug)]
@@ -56,14 +59,14 @@ pub async fn check(config: &Config, file: PathBuf) -> anyhow::Result<Result<Prev
     };
     let mut state = State::new(&config.node_name, &config.cluster_name);
     let mut preview = Preview {
-        path: source.path,
+        path: source.path.clone(),
         services: Vec::new(),
         routes: Routes::default(),
         remarks: remarks.iter().map(ToString::to_string).collect(),
     };
     let free = free_service_port(&instances);
-    let mut names = DnsNames::new(Resolver::default(), advertise_ip, watch::Sender::default());
-    names.follow(&instances).await;
+    let mut names = DnsNames::new(Resolver::default(), &source, watch::Sender::default());
+    names.follow(&instances, LOOKUP_TIMEOUT).await;
     preview
         .remarks
         .extend(names.problems().iter().map(ToString::to_string));

@@ -94,7 +94,7 @@ impl AgentFlags {
                 Purpose::Keyless,
                 &self.settings.0,
                 &environment,
-                &hostname(),
+                &host::hostname(),
             )
             .ok()
         };
@@ -125,7 +125,7 @@ impl AgentFlags {
             purpose,
             &self.settings.0,
             &environment(),
-            &hostname(),
+            &host::hostname(),
             directories,
             read_line,
         )?;
@@ -178,12 +178,6 @@ fn unquoted(value: &str) -> &str {
         (!inner.contains(quote)).then_some(inner)
     };
     inner('"').or_else(|| inner('\'')).unwrap_or(value)
-}
-
-/// Returns the hostname of the system.
-pub fn hostname() -> String {
-    let system = rustix::system::uname();
-    system.nodename().to_string_lossy().into_owned()
 }
 
 #[cfg(test)]

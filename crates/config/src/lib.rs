@@ -51,7 +51,7 @@ use serde::Serialize;
 
 use self::variables::*;
 pub use self::{
-    flags::{AgentFlags, environment, hostname},
+    flags::{AgentFlags, environment},
     parse::HIDDEN,
     planes::EnvoyConfig,
     reader::Reader,

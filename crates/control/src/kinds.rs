@@ -48,6 +48,7 @@ impl BuiltinPorts {
                 named: routes.named.clone(),
                 scrapes: routes.scrapes.clone(),
                 lasting: routes.lasting.clone(),
+                former_addresses: routes.former_addresses.clone(),
                 homes: routes.homes.clone(),
                 number: routes.number,
                 ..Routes::default()

@@ -5,7 +5,12 @@
 //! reads it at once. `schema` has the JSON's shape; its names and defaults are Go Sidecar's, except that an absent type
 //! means `tcp`, an absent mode `http`, and that identities are stable.
 
+mod dead_address;
+mod dns_name;
 mod dns_names;
+mod former_addresses;
+mod own_name;
+mod port_tests;
 mod schema;
 
 #[cfg(test)]
@@ -16,10 +21,10 @@ use std::{
     io,
     net::IpAddr,
     path::{Path, PathBuf},
-    time::SystemTime,
+    time::{Duration, SystemTime},
 };
 
-use catalog::{HOST_PORTS_MAX, Port, Service, Timestamp};
+use catalog::{AddressChange, HOST_PORTS_MAX, Port, Service, Timestamp};
 use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -37,6 +42,8 @@ use host::{
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 16 << 20;
+/// Maximum time for which a new DNS name delays the other services of the file.
+const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
 /// Key of the remarks about failed lookups.
 const DNS_REMARKS: &str = "DNS names";
 
@@ -376,11 +383,15 @@ impl StaticFileWatcher {
                 is_reload = &mut edit => return Ok(is_reload),
                 () = self.names.changed() => {}
             }
-            let instances = self.announced.values_mut();
-            let moved = instances
-                .filter_map(|instance| self.names.apply(instance).then(|| instance.clone()));
-            for instance in Vec::from_iter(moved) {
-                tracing::info!(service = %instance.service.name, "the DNS name of a static service has a new address");
+            let mut changed = Vec::new();
+            for instance in self.announced.values_mut() {
+                let before = instance.service.clone();
+                if self.names.apply(instance) {
+                    log_new_addresses(&before, &instance.service);
+                    changed.push(instance.clone());
+                }
+            }
+            for instance in changed {
                 self.send(SourceEvent::Apply(instance)).await?;
             }
         }
@@ -388,12 +399,15 @@ impl StaticFileWatcher {
 
     /// Sends the instances of the file. An error means that the receiver is closed.
     async fn announce(&mut self, content: StaticServices) -> Result<(), ()> {
-        self.names.follow(&content.instances).await;
+        self.names
+            .follow(&content.instances, FIRST_LOOKUP_TIMEOUT)
+            .await;
         let mut now = BTreeMap::new();
         for mut instance in content.instances {
             self.names.apply(&mut instance);
             if let Some(previous) = self.announced.get(&instance.service.id) {
                 instance.service.created = previous.service.created;
+                log_new_addresses(&previous.service, &instance.service);
             }
             now.insert(instance.service.id.clone(), instance);
         }
@@ -434,6 +448,12 @@ impl StaticFileWatcher {
             .send((SourceName::Static, event))
             .await
             .map_err(|_| ())
+    }
+}
+
+fn log_new_addresses(before: &Service, after: &Service) {
+    for AddressChange { from, to } in AddressChange::between(before, after) {
+        tracing::info!(service = %after.name, old_address = %from, new_address = %to, "the DNS name of a static service has a new address");
     }
 }
 

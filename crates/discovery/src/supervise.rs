@@ -212,7 +212,7 @@ impl Supervisor {
                     hostname,
                     advertise_ip,
                 };
-                let names = DnsNames::new(resolver, advertise_ip, settings.host_tx);
+                let names = DnsNames::new(resolver, &config, settings.host_tx);
                 static_file::run(
                     config,
                     names,

@@ -231,6 +231,7 @@ impl<'a> LocalPorts<'a> {
                 named: offered.named.clone(),
                 scrapes: offered.scrapes.clone(),
                 lasting: offered.lasting.clone(),
+                former_addresses: offered.former_addresses.clone(),
                 homes: offered.homes.clone(),
                 tunnels: offered.tunnels.clone(),
                 host: offered.host,

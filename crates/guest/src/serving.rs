@@ -6,7 +6,7 @@ use std::{
     time::Instant,
 };
 
-use catalog::{Change, LocalHost, Snapshot, Status, Timestamp, TunnelTrust};
+use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelTrust};
 use cluster::readiness;
 use host::journal::{Journal, SharedJournal};
 use keys::guest_line::GuestLine;
@@ -188,15 +188,12 @@ impl Serving {
             let Some(service) = difference.after else {
                 continue;
             };
-            let change = Change {
-                service: service.clone(),
-                previous: difference
-                    .before
-                    .map_or(Status::Unknown, |before| before.status),
-                time: std::time::SystemTime::now().into(),
-                // The member does not say, and the stamp of a derived change would be the wrong time.
-                derived: true,
-            };
+            // The member does not say whether it is derived, and the stamp of a derived change would be the wrong time.
+            let (before, now) = (
+                difference.before.map(AsRef::as_ref),
+                std::time::SystemTime::now(),
+            );
+            let change = Change::derived(before, service.clone(), now.into());
             self.outputs
                 .changes
                 .send_modify(|journal| journal.push(change));

@@ -16,8 +16,11 @@ use std::{
     time::Duration,
 };
 
-use catalog::{Service, Status};
-use tokio::{sync::mpsc, time::Instant};
+use catalog::{LocalHost, Service, Status};
+use tokio::{
+    sync::{mpsc, watch},
+    time::Instant,
+};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 use self::evidence::evidence;
@@ -50,6 +53,8 @@ struct MonitoredInstance {
     is_unlabelled: bool,
     /// See [`Instance::container_names`].
     container_names: Vec<String>,
+    /// Whether its addresses are those of DNS names.
+    has_dns_names: bool,
     plan: CheckPlan,
     state: CheckState,
     guidance: Guidance,
@@ -238,6 +243,7 @@ impl<P: Probe> HealthChecker<P> {
                 let gone = self.monitored.remove(&id)?;
                 self.damped_until.remove(&id);
                 self.nat.release(&id, &[]);
+                set_failing(&self.config.host_tx, &id, false);
                 self.config.status_tx.send_modify(|checks| {
                     checks.by_instance.remove(&id);
                 });
@@ -331,6 +337,10 @@ impl<P: Probe> HealthChecker<P> {
         let healthy = outcome.result.is_ok();
         let is_news = monitored.state.record(healthy, &monitored.plan.policy, now);
         let is_damped = monitored.state.damped_until().is_some();
+        if monitored.has_dns_names {
+            let is_failing = !healthy && monitored.state.status == Status::Unhealthy;
+            set_failing(&self.config.host_tx, &outcome.id, is_failing);
+        }
         let evidence = evidence(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
@@ -415,6 +425,7 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         is_leaving: instance.is_leaving,
         is_unlabelled: instance.is_unlabelled,
         container_names: instance.container_names(),
+        has_dns_names: instance.written_ports.is_some(),
         plan: check::plan(instance, &check_defaults(config)),
         state: CheckState::new(),
         guidance: Guidance::default(),
@@ -430,6 +441,14 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
         task: None,
     };
     monitored.status()
+}
+
+/// Updates [`LocalHost::failing_targets`], by which the static source tries another address of a DNS name.
+fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, is_failing: bool) {
+    host_tx.send_if_modified(|host| match is_failing {
+        true => host.failing_targets.insert(id.to_owned()),
+        false => host.failing_targets.remove(id),
+    });
 }
 
 fn shortage_problem(reason: &ProbeFailure) -> Problem {

@@ -93,7 +93,7 @@ pub struct HealthConfig {
     pub timeout: Duration,
     /// Receives the status of the checks.
     pub status_tx: watch::Sender<Checks>,
-    /// Receives [`LocalHost::local_ports`].
+    /// Receives [`LocalHost::local_ports`] and [`LocalHost::failing_targets`].
     pub host_tx: watch::Sender<LocalHost>,
     /// Receives the listeners of instances.
     pub listeners_tx: watch::Sender<Listeners>,

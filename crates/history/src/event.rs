@@ -1,7 +1,7 @@
 //! An event, as one agent has observed it. The serialised form is that of the history file and of answers to peers:
 //! fields may be added, but never changed.
 
-use catalog::{Service, Status, Timestamp};
+use catalog::{AddressChange, Service, Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -27,7 +27,7 @@ pub struct Event {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Incident {
-    /// The status of an instance has changed, or the instance is new.
+    /// An instance has changed, or is new.
     Instance {
         /// Name of its service.
         service: String,
@@ -42,6 +42,9 @@ pub enum Incident {
         /// Evidence of the failed check; known to the host of the instance.
         #[serde(default, skip_serializing_if = "Option::is_none")]
         reason: Option<String>,
+        /// Ports that have moved to another address.
+        #[serde(default, skip_serializing_if = "Vec::is_empty")]
+        address_changes: Vec<AddressChange>,
     },
     /// A host has joined the cluster or is gone.
     Host {
@@ -115,6 +118,7 @@ impl Event {
                 previous,
                 status: service.status,
                 reason: reason.map(|reason| shortened(&reason)),
+                address_changes: Vec::new(),
             },
             delay_us: Some(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)),
         }

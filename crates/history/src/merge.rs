@@ -97,11 +97,24 @@ impl ClusterEvent {
     /// Adds the observation of an agent.
     fn add(&mut self, event: &Event, reached: Option<Reached>) {
         self.event.at = self.event.at.min(event.at);
-        if let Incident::Instance { reason, .. } = &mut self.event.incident
-            && let Incident::Instance { reason: other, .. } = &event.incident
-            && other.is_some()
+        if let Incident::Instance {
+            reason,
+            address_changes,
+            ..
+        } = &mut self.event.incident
+            && let Incident::Instance {
+                reason: other_reason,
+                address_changes: other_changes,
+                ..
+            } = &event.incident
         {
-            reason.clone_from(other);
+            if other_reason.is_some() {
+                reason.clone_from(other_reason);
+            }
+            // Agents before 0.8.0 record none.
+            if address_changes.is_empty() {
+                address_changes.clone_from(other_changes);
+            }
         }
         self.reached = match (self.reached.take(), reached) {
             (Some(a), Some(b)) => {

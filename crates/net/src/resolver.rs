@@ -115,11 +115,15 @@ impl Resolver {
         self
     }
 
-    fn static_address(&self, name: &str) -> Option<IpAddr> {
-        let host = self.host_rx.as_ref()?.borrow();
-        host.static_addresses
-            .get(&name.to_ascii_lowercase())
-            .copied()
+    fn static_addresses(&self, name: &str) -> Option<Vec<IpAddr>> {
+        let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
+        let address = *host.static_addresses.get(&name)?;
+        if host.own_names.contains(&name) {
+            // Clients get whichever of the two the server listens on.
+            return Some([address].into_iter().chain(host.address).collect());
+        }
+        // Unrelated checks use `localhost` too, and may need its other address.
+        (!address.is_loopback()).then(|| vec![address])
     }
 
     /// All addresses of a name, the best reachable first. An address as text resolves to itself. Never empty.
@@ -135,12 +139,8 @@ impl Resolver {
             return Ok(vec![address]);
         }
         let system = self.inner.system();
-        // Unrelated checks use `localhost` too, and may need its other address.
-        let announced = self
-            .static_address(name)
-            .filter(|address| !address.is_loopback());
-        let known = announced
-            .map(|address| vec![address])
+        let known = self
+            .static_addresses(name)
             .or_else(|| system.local(name))
             .or_else(|| system.cached(name));
         let mut addresses = match known {

@@ -73,7 +73,7 @@ use std::{
     sync::Arc,
 };
 
-use catalog::{Protocol, ProxyMode, Residence, Snapshot};
+use catalog::{Port, Protocol, ProxyMode, Residence, Snapshot};
 use serde::{Deserialize, Serialize};
 
 /// Input of the data planes, derived from one snapshot.
@@ -90,6 +90,8 @@ pub struct Routes {
     /// Tokens of the instances that may keep their connections, of the services with `OnUnhealthy=close`. It is no part of a
     /// route, since connections outlast routes.
     pub lasting: Arc<BTreeSet<u64>>,
+    /// Addresses that instances in `lasting` have left, with their tokens. Connections to them have to close.
+    pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
     /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its token, whatever its health.
     pub homes: Arc<BTreeSet<u64>>,
     /// Vacant ports in tcp mode, which have no route. Their clients have to be refused: a program of this host may listen
@@ -288,6 +290,9 @@ impl fmt::Display for ExclusionReason {
                     "its ProxyMode is {mode}, but other instances of the service use a different one"
                 )
             }
+            Self::NoAddress(name) if Port::is_dns_name(name) => {
+                write!(f, "the DNS name of its port, {name:?}, has not been resolved")
+            }
             Self::NoAddress(ip) => write!(f, "the IP of its port, {ip:?}, is not an address"),
             Self::OnLoopback(ip) => write!(
                 f,
@@ -385,6 +390,7 @@ impl Routes {
             named: self.named.clone(),
             scrapes: self.scrapes.clone(),
             lasting: self.lasting.clone(),
+            former_addresses: self.former_addresses.clone(),
             homes: self.homes.clone(),
             host: self.host,
             number: self.number,

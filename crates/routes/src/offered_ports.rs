@@ -2,7 +2,7 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    net::SocketAddr,
+    net::{IpAddr, SocketAddr},
     sync::Arc,
 };
 
@@ -28,6 +28,8 @@ pub(super) struct ServiceInstances {
     pub(super) excluded: Vec<Exclusion>,
     /// Its part of [`Routes::lasting`](super::Routes::lasting).
     pub(super) lasting: Vec<u64>,
+    /// Its part of [`Routes::former_addresses`](super::Routes::former_addresses).
+    pub(super) former_addresses: Vec<(u64, IpAddr)>,
     /// See [`NamedService::home`].
     home: Option<String>,
     is_home_recorded: bool,
@@ -173,20 +175,23 @@ impl ServiceInstances {
         offer.silence == Some(Silence::Confirmed) && self.served().any(replaces) && !is_sticky()
     }
 
-    /// Decides which instances may keep their connections. Returns whether that has changed.
+    /// Decides which connections may stay open. Returns whether that has changed.
     pub(super) fn update_lasting(&mut self) -> bool {
         let closes = self.records().any(|instance| instance.traits.closes());
-        let lasting = self
+        let instances = self
             .served()
             .filter(|offer| closes && !self.is_replaced(offer));
-        let lasting = lasting
+        let instances = instances
             .map(|offer| &*offer.service)
             .filter(|instance| keeps_connections(instance) && !stands_by(instance, self.records()));
-        let lasting = Vec::from_iter(
-            lasting.map(|instance| instance_token(&instance.hostname, &instance.id)),
-        );
-        let is_changed = self.lasting != lasting;
-        self.lasting = lasting;
+        let (mut lasting, mut former) = (Vec::new(), Vec::new());
+        for instance in instances {
+            let token = instance_token(&instance.hostname, &instance.id);
+            lasting.push(token);
+            former.extend(instance.traits.former_addresses().map(|ip| (token, ip)));
+        }
+        let is_changed = self.lasting != lasting || self.former_addresses != former;
+        (self.lasting, self.former_addresses) = (lasting, former);
         is_changed
     }
 

@@ -79,10 +79,9 @@ impl Router {
         let addresses = addresses.copied().chain(named.into_iter().flatten());
         self.moved
             .extend(addresses.filter(|ip| before.is_inner(*ip) != host.is_inner(*ip)));
-        self.moved.extend(
-            host.address
-                .filter(|_| before.local_ports != host.local_ports),
-        );
+        let has_new_ways =
+            before.local_ports != host.local_ports || before.loopback_ports != host.loopback_ports;
+        self.moved.extend(host.address.filter(|_| has_new_ways));
         let ids = before.containers.keys().chain(host.containers.keys());
         let relocated = ids.filter(|id| before.containers.get(*id) != host.containers.get(*id));
         self.relocated.extend(relocated.cloned());
@@ -180,11 +179,11 @@ impl Router {
             exclusions_change |= self.update_port(port, snapshot, now);
         }
         if self.is_lasting_due {
-            let lasting = self
-                .services
-                .values()
-                .flat_map(|instances| &instances.lasting);
+            let services = self.services.values();
+            let lasting = services.clone().flat_map(|instances| &instances.lasting);
+            let former = services.flat_map(|instances| &instances.former_addresses);
             self.routes.lasting = Arc::new(lasting.copied().collect());
+            self.routes.former_addresses = Arc::new(former.copied().collect());
             self.is_lasting_due = false;
         }
         if exclusions_change {

@@ -116,6 +116,7 @@ impl RouteDeriver {
             && current.named == newest.named
             && current.scrapes == newest.scrapes
             && current.lasting == newest.lasting
+            && current.former_addresses == newest.former_addresses
             && current.homes == newest.homes
             && current.vacant == newest.vacant
             && current.tunnels == newest.tunnels

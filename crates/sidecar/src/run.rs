@@ -104,7 +104,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             name,
             calls,
         }) => {
-            let name = name.clone().unwrap_or_else(config::hostname);
+            let name = name.clone().unwrap_or_else(host::hostname);
             block_on(demo::sample_service::run(*listen, &name, calls))??;
         }
     }

@@ -173,6 +173,8 @@ pub(super) struct Catalog {
     /// Discovered instances of this host, with their health.
     local: BTreeMap<String, LegacyRecord>,
     records: BTreeMap<(String, String), LegacyRecord>,
+    /// The alive records when a peer's record last made it reload its proxy.
+    pub(super) proxied: Vec<LegacyRecord>,
     sends: Vec<Send>,
     /// Records for the gossip layer, which keeps no copy of them.
     outbox: Vec<Vec<u8>>,
@@ -188,6 +190,7 @@ impl Catalog {
             timing,
             local: BTreeMap::new(),
             records: BTreeMap::new(),
+            proxied: Vec::new(),
             sends: Vec::new(),
             outbox: Vec::new(),
             next_look: now,
@@ -232,7 +235,16 @@ impl Catalog {
         if record.hostname != self.host {
             self.outbox.push(record.encode());
         }
-        self.records.insert(key, record);
+        let status = record.status;
+        let replaced = self.records.insert(key, record);
+        // A change of the ports alone is no event.
+        if replaced.is_none_or(|replaced| replaced.status != status) {
+            let alive = self
+                .records
+                .values()
+                .filter(|record| record.status == ALIVE);
+            self.proxied = alive.cloned().collect();
+        }
     }
 
     /// Merges the state of a peer.

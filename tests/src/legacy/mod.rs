@@ -352,6 +352,15 @@ impl LegacyPeer {
             .cloned()
     }
 
+    /// The addresses to which its proxy sends the clients of a service port.
+    pub fn proxied(&self, service_port: u16) -> Vec<String> {
+        let membership = self.shared().membership();
+        let records = membership.catalog.proxied.iter();
+        let ports = records.flat_map(|record| record.ports.iter().flatten());
+        let ports = ports.filter(|port| port.service_port == i64::from(service_port));
+        ports.map(|port| port.ip.clone()).collect()
+    }
+
     /// The instances it lists of a service, sorted by host.
     pub fn instances(&self, service: &str) -> Vec<Instance> {
         let membership = self.shared().membership();

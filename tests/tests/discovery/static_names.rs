@@ -1,49 +1,113 @@
 //! DNS names in the static file.
 
-use blackbox::{Agent, AgentBuilder, Lab, Process, haproxy_target, sidecar};
-use serde_json::json;
+mod failover;
+mod own_name;
+
+use std::{
+    net::TcpStream,
+    path::{Path, PathBuf},
+};
+
+use blackbox::{Agent, AgentBuilder, Host, Lab, Process, Release, Responder, echo, sidecar};
+use rustix::process::Signal;
+use serde_json::{Value, json};
 
 use crate::fixtures::{
     agent::stop,
     check::wait,
-    plane::{contains, respond, spawn, wait_served},
+    plane::{any, connect_echo, contains, respond, send_signal, spawn, target, wait_served},
     source::{local, record},
 };
 
+/// Port at which a server responds with the name of its host.
 const PORT: u16 = 8300;
-const SERVICE_PORT: u16 = 10_432;
-/// Host of the name server.
-const DNS_HOST: usize = 1;
+const SERVICE_PORT: u16 = 10_032;
+/// Port for the connections of a pool.
+const ECHO_PORT: u16 = 8301;
+const ECHO_SERVICE_PORT: u16 = 10_033;
 
-/// Starts a name server at which `db.lab` has the address of host `target`.
-fn name_server(lab: &Lab, target: usize) -> Process {
-    let command = format!(
-        "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --local=/#/ --host-record=db.lab,{}",
-        lab.host(target).ip
-    );
-    spawn(lab, DNS_HOST, &format!("dnsmasq-{target}"), &command)
+/// A name server on the first host, and the files by which a program there asks only that.
+struct NameServer<'lab> {
+    lab: &'lab Lab,
+    process: Process,
 }
 
-/// Starts an agent that announces `db.lab` with the default check, and asks only the lab's name server.
-fn announcer(lab: &Lab) -> Agent {
-    let settings = format!("nameserver {}\noptions timeout:1\n", lab.host(DNS_HOST).ip);
+impl<'lab> NameServer<'lab> {
+    /// Starts it with `db.lab` at these hosts.
+    fn start(lab: &'lab Lab, hosts: &[usize]) -> Self {
+        let zone = write_zone(lab, hosts);
+        let command = format!(
+            "dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --local=/#/ --addn-hosts={}",
+            zone.display()
+        );
+        let process = spawn(lab, 0, &format!("dnsmasq-{}", hosts[0]), &command);
+        Self { lab, process }
+    }
+
+    fn point_to(&self, hosts: &[usize]) {
+        write_zone(self.lab, hosts);
+        send_signal(self.process.pid().try_into().unwrap(), Signal::HUP);
+    }
+}
+
+fn write_zone(lab: &Lab, hosts: &[usize]) -> PathBuf {
+    let lines = hosts
+        .iter()
+        .map(|host| format!("{} db.lab\n", lab.host(*host).ip));
+    lab.write("zone", &String::from_iter(lines))
+}
+
+/// Returns a script, named `title`, that runs `program` with the lab's name server, and with `own.lab` as Debian has a hostname.
+fn with_name_server(lab: &Lab, title: &str, program: &Path) -> PathBuf {
+    let settings = format!("nameserver {}\noptions timeout:2\n", lab.host(0).ip);
     let script = format!(
-        "#!/bin/sh\nexec unshare --mount sh -c 'mount --bind {} /etc/resolv.conf && exec {}'\n",
-        lab.write("resolv.conf", &settings).display(),
-        sidecar().display()
+        "#!/bin/sh\nexec unshare --mount sh -c \
+         'mount --bind {} /etc/resolv.conf && mount --bind {} /etc/hosts && exec {} \"$@\"' sh \"$@\"\n",
+        lab.write(&format!("{title}-resolv.conf"), &settings)
+            .display(),
+        lab.write(&format!("{title}-hosts"), "127.0.1.1 own.lab\n")
+            .display(),
+        program.display()
     );
-    let mut entry = haproxy_target("db", "http", PORT, SERVICE_PORT);
-    entry["Service"]["Ports"][0]["IP"] = json!("db.lab");
-    entry["Check"] = json!({ "Interval": "500ms" });
+    lab.script(title, &script)
+}
+
+/// The same with the first release that resolves names.
+fn released(lab: &Lab) -> PathBuf {
+    let release = Release::all().find(|release| release.version == "0.7.0");
+    with_name_server(lab, "released", &release.unwrap().program())
+}
+
+/// Prepares the agent of the first host, which announces `entries`.
+fn announcer<'lab>(lab: &'lab Lab, entries: &[Value]) -> AgentBuilder<'lab> {
     AgentBuilder::new(lab, 0)
-        .program(&lab.script("with-name-server", &script))
+        .program(&with_name_server(lab, "current", &sidecar()))
         .without("SIDECAR_SEEDS")
-        .env(
-            "SIDECAR_STATE_DIR",
-            &lab.dir().join("state").to_string_lossy(),
-        )
-        .services(&[entry])
-        .start()
+        .services(entries)
+}
+
+/// The entry of `db`, with both ports at `name`.
+fn database(name: &str) -> Value {
+    let mut entry = target("db", "tcp", PORT, SERVICE_PORT);
+    entry["Service"]["Ports"] = json!([
+        { "IP": name, "Port": PORT, "ServicePort": SERVICE_PORT },
+        { "IP": name, "Port": ECHO_PORT, "ServicePort": ECHO_SERVICE_PORT },
+    ]);
+    entry["Check"] = json!({ "Type": "HttpGet", "Args": format!("http://{name}:{PORT}/") });
+    entry
+}
+
+/// Starts the servers of both ports on a host.
+fn server(lab: &Lab, host: usize) -> Responder {
+    let host = lab.host(host);
+    echo(host, any(ECHO_PORT));
+    respond(host, PORT, &host.name)
+}
+
+fn pooled_connection(host: &Host) -> TcpStream {
+    wait("a client connects", || {
+        connect_echo(host, ECHO_SERVICE_PORT)
+    })
 }
 
 fn wait_problem(agent: &Agent, text: &str) {
@@ -53,29 +117,52 @@ fn wait_problem(agent: &Agent, text: &str) {
 #[test]
 fn name_is_followed_and_keeps_its_address_while_dns_is_down() {
     let lab = Lab::new(&["announcer", "primary", "standby"]);
-    let _databases = [1, 2].map(|host| respond(lab.host(host), PORT, &lab.host(host).name));
-    let mut agent = announcer(&lab);
+    let _servers = [1, 2].map(|host| server(&lab, host));
+    let mut entry = database("db.lab");
+    entry["Check"] = json!({ "Interval": "500ms" });
+    let mut agent = announcer(&lab, &[entry]).start();
     wait_problem(&agent, "cannot resolve db.lab; its ports have no route");
 
-    let dns = name_server(&lab, 1);
+    let dns = NameServer::start(&lab, &[1]);
     wait_served(lab.host(0), SERVICE_PORT, "primary");
     let before = record(&agent, "db");
     assert_eq!(before["Ports"][0]["IP"], json!(lab.host(1).ip));
-    // The check keeps the name, for its `Host` header.
+    // The default check keeps the name, for its `Host` header.
     contains(local(&agent), &format!("http://db.lab:{PORT}/")).unwrap();
 
     drop(dns);
     wait_problem(&agent, "cannot resolve db.lab; keeping its last address");
     // The next agent has to pass its first check without DNS.
-    stop(&mut agent, rustix::process::Signal::TERM);
+    stop(&mut agent, Signal::TERM);
     agent.restart();
     wait_problem(&agent, "cannot resolve db.lab; keeping its last address");
     wait_served(lab.host(0), SERVICE_PORT, "primary");
 
-    let _dns = name_server(&lab, 2);
+    let _dns = NameServer::start(&lab, &[2]);
     wait_served(lab.host(0), SERVICE_PORT, "standby");
     assert_eq!(record(&agent, "db")["ID"], before["ID"]);
     wait("the problem ends", || {
         contains(agent.log(), "resolved: cannot resolve db.lab; keeping")
     });
+}
+
+#[test]
+fn static_check_says_that_the_name_server_does_not_respond() {
+    let lab = Lab::new(&["announcer"]);
+    let _silent = lab.host(0).datagrams(any(53));
+    let file = lab.write("static.json", &json!([database("db.lab")]).to_string());
+    let program = with_name_server(&lab, "current", &sidecar());
+    let command = [
+        program.to_str().unwrap(),
+        "static",
+        "check",
+        file.to_str().unwrap(),
+    ];
+    let printed = lab.host(0).try_output(&command).unwrap();
+    contains(
+        &printed,
+        &format!("name server {}: no answer", lab.host(0).ip),
+    )
+    .unwrap();
+    assert!(!printed.contains("is not an address"), "{printed}");
 }

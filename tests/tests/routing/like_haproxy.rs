@@ -6,11 +6,17 @@ mod curl;
 mod message;
 mod origin;
 
-use std::{collections::BTreeMap, fs, sync::mpsc::Receiver};
+use std::{
+    collections::BTreeMap,
+    fs,
+    io::{BufReader, Read as _, Write as _},
+    sync::mpsc::Receiver,
+    thread,
+};
 
 use blackbox::{Agent, Lab, project};
 
-use crate::fixtures::{check::*, plane::*};
+use crate::fixtures::{agent::succeeds, check::*, plane::*};
 
 const ORIGIN: u16 = 8300;
 const PORT: u16 = 10_001;
@@ -139,4 +145,41 @@ fn built_in_proxy_differs_from_haproxy_only_as_documented() {
         differences.is_empty(),
         "built-in proxy and HAProxy: {differences:#?}"
     );
+}
+
+#[test]
+fn upload_that_stalls_after_it_was_accepted_is_logged_and_arrives_whole() {
+    const UPLOAD_BYTES: usize = 32 << 20;
+    let lab = Lab::new(&["builtin"]);
+    let (host, proxy) = (lab.host(0), Plane::Builtin.on(&lab, 0));
+    let listener = host.listen(any(ORIGIN));
+    let agent = proxy
+        .agent(&[target("origin", "http", ORIGIN, PORT)])
+        .start();
+    wait_ready(&agent);
+    succeeds(host, "wait origin");
+
+    let head = format!("PUT / HTTP/1.1\r\nHost: w\r\nContent-Length: {UPLOAD_BYTES}\r\n\r\n");
+    let mut client = host.connect(proxied(PORT)).unwrap();
+    client.set_write_timeout(Some(SETTLED)).unwrap();
+    client.write_all(head.as_bytes()).unwrap();
+    let (mut instance, _) = listener.accept().unwrap();
+    instance
+        .write_all(b"HTTP/1.1 202 Accepted\r\nContent-Length: 0\r\n\r\n")
+        .unwrap();
+    thread::scope(|scope| {
+        scope.spawn(|| client.write_all(&vec![0; UPLOAD_BYTES]).unwrap());
+        wait("the log warns", || {
+            contains(agent.log(), "an upload has stalled")
+        });
+        let received = BufReader::new(&instance).bytes().map(Result::unwrap);
+        // The head has no zero byte.
+        assert_eq!(
+            received
+                .filter(|byte| *byte == 0)
+                .take(UPLOAD_BYTES)
+                .count(),
+            UPLOAD_BYTES
+        );
+    });
 }

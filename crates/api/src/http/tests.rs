@@ -154,6 +154,7 @@ impl Agent {
             time: service.updated,
             service,
             previous: Status::Unknown,
+            address_changes: Vec::new(),
             derived: false,
         };
         self.changes.send_modify(|journal| journal.push(change));

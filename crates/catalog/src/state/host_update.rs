@@ -23,8 +23,8 @@ pub(super) struct HostUpdate<'a> {
     pub(super) deadlines: &'a mut Deadlines,
     pub(super) claims: &'a mut ClaimIndex,
     pub(super) recent: &'a mut Option<Arc<RecentChange>>,
-    /// Changes visible to readers: the instance as they see it now, and its previous status.
-    pub(super) changed: Vec<(Arc<Service>, Status)>,
+    /// Changes visible to readers: the instance as they see it now, and as they saw it before.
+    pub(super) changed: Vec<(Arc<Service>, Option<Arc<Service>>)>,
 }
 
 impl HostUpdate<'_> {
@@ -59,8 +59,7 @@ impl HostUpdate<'_> {
     pub(super) fn replace(&mut self, id: &Arc<str>, old: Option<&RecordEntry>, new: RecordEntry) {
         let visible = old.map(RecordEntry::visible);
         if visible.is_none_or(|visible| visible.differs_materially(new.visible())) {
-            let previous = visible.map_or(Status::Unknown, |visible| visible.status);
-            self.changed.push((new.visible().clone(), previous));
+            self.changed.push((new.visible().clone(), visible.cloned()));
         }
         self.update_summaries(&new.record, old, Some(&new));
         if old.is_none_or(|old| !old.shares_allocation(&new)) {
@@ -82,7 +81,7 @@ impl HostUpdate<'_> {
         let record = old.visible();
         if !record.is_tombstone() {
             let tombstone = Arc::new(with_status(record, Status::Tombstone));
-            self.changed.push((tombstone, record.status));
+            self.changed.push((tombstone, Some(record.clone())));
         }
         self.update_summaries(&old.record, Some(&old), None);
         self.deadlines.set(&self.host.name, Some(id), None);

@@ -115,8 +115,18 @@ fn table(events: &[ClusterEvent], output: &Output) -> Table {
                 id,
                 version,
                 reason,
+                address_changes,
                 ..
-            } => (service, id, version, reason.unwrap_or_default()),
+            } => {
+                let moves = address_changes.iter();
+                let moves = moves.map(|change| format!("address {} → {}", change.from, change.to));
+                (
+                    service,
+                    id,
+                    version,
+                    Vec::from_iter(moves.chain(reason)).join("; "),
+                )
+            }
             Incident::Host { .. } => Default::default(),
             Incident::Home { service, reason } => (service, String::new(), String::new(), reason),
             Incident::Roster {

@@ -8,7 +8,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use catalog::{Author, ClaimState, Now, Service, Status, Timestamp};
+use catalog::{AddressChange, Author, ClaimState, Now, Service, Status, Timestamp};
 use discovery::static_file;
 use routes::{Program, RESERVED_FOR};
 
@@ -561,6 +561,12 @@ impl Replica {
         }
         self.decide_claims_of(key, now);
         let record = self.with_claim_states(record);
+        if stored
+            .as_ref()
+            .is_some_and(|stored| !AddressChange::between(stored, &record).is_empty())
+        {
+            self.go_reloads.schedule(key, now.monotonic);
+        }
         let is_news = stored.is_none_or(|stored| {
             stored.differs_materially(&record) || self.precedes_start(&stored, now)
         });

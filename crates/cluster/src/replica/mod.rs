@@ -18,6 +18,7 @@
 //! status and the age that the cluster knows, and its service keeps its ports. `restart_records` has the exception.
 
 mod departed;
+mod go_reloads;
 mod holds;
 mod host_drain;
 mod local_instances;
@@ -40,6 +41,7 @@ use catalog::{
 use routes::LocalClaims;
 
 use self::{
+    go_reloads::GoReloads,
     holds::Hold,
     local_instances::{LocalInstance, LocalInstances, refresh_interval, spread},
     name_conflict::NameConflict,
@@ -133,6 +135,7 @@ pub struct Replica {
     awaited: BTreeSet<SourceName>,
     /// Members that need refreshes.
     go_members: BTreeSet<String>,
+    go_reloads: GoReloads,
     /// Whether the first join was tried: peers have then sent the last known records of this host.
     joined: bool,
     /// Whether a peer has sent a record of the previous agent of this host.
@@ -184,6 +187,7 @@ impl Replica {
             judged_by: ClockOffset::default(),
             awaited: BTreeSet::new(),
             go_members: BTreeSet::new(),
+            go_reloads: GoReloads::default(),
             joined: true,
             has_previous_run: false,
             awaits_peers: false,
@@ -425,6 +429,7 @@ impl Replica {
         self.end_name_conflict(now);
         self.sweep_claims(now);
         self.reach_start(now);
+        self.reload_go_members(now);
         if self.drains.is_host_due(now) {
             self.order_host_drain(DrainOrder::Undrain, now);
         }
@@ -527,10 +532,13 @@ impl Replica {
         let start = self.start.and_then(|start| start.due);
         let expiry = self.state.next_expiry();
         let hold = self.holds.iter().map(|hold| hold.until).min();
-        [refresh, expiry, rivalry, drains, hold, claims, start]
-            .into_iter()
-            .flatten()
-            .min()
+        let reload = self.go_reloads.next_deadline();
+        [
+            refresh, expiry, rivalry, drains, hold, claims, start, reload,
+        ]
+        .into_iter()
+        .flatten()
+        .min()
     }
 
     /// Whether a status update is enough to broadcast this record.

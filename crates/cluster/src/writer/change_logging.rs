@@ -55,12 +55,15 @@ impl ChangeLog {
                     let was_unready = self.unready.remove(&service.id);
                     let is_known = !was_unready
                         && ![Status::Unknown, service.status].contains(&change.previous);
+                    let moved = change.address_changes.first();
                     info!(
                         service = service.name,
                         instance = service.id,
                         host = service.hostname,
                         from = is_known.then(|| display(change.previous)),
                         to = %service.status,
+                        old_address = moved.map(|moved| display(&moved.from)),
+                        new_address = moved.map(|moved| display(&moved.to)),
                         "service changed"
                     );
                 }
@@ -128,6 +131,7 @@ mod tests {
         let change = Change {
             service: service.into(),
             previous: Status::Unknown,
+            address_changes: Vec::new(),
             time: catalog::Timestamp::EPOCH,
             derived: false,
         };

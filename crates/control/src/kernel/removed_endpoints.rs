@@ -34,21 +34,25 @@ pub struct RemovedEndpoints {
     dead: BTreeMap<ServiceEndpoint, Instant>,
     /// Dead endpoints whose connections have to be closed, with the remaining number of times.
     closings: HashMap<ServiceEndpoint, u8>,
-    /// The local and the advertised address of a host behind NAT. Kept, as connections outlast a change of the way.
-    nat: Option<(IpAddr, IpAddr)>,
+    /// The advertised address, by the local ones at which this host has reached it. Kept, as connections outlast a change of the way.
+    advertised: HashMap<IpAddr, IpAddr>,
 }
 
 impl RemovedEndpoints {
-    /// Notes the address that endpoints have in place of the one in this host's records.
+    /// Notes the addresses that endpoints have in place of the one in this host's records.
     pub(super) fn follow_host(&mut self, host: &LocalHost) {
-        let local = host.local_ports.values().next().copied();
-        self.nat = local.zip(host.address).or(self.nat);
+        let local = host
+            .local_ports
+            .values()
+            .chain(host.loopback_ports.values());
+        self.advertised
+            .extend(local.filter_map(|ip| Some((*ip, host.address?))));
     }
 
     /// The addresses that the record of an endpoint may have.
     fn announced(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
-        let nat = self.nat.filter(|(local, _)| *local == address.ip());
-        let advertised = nat.map(|(_, ip)| SocketAddr::new(ip, address.port()));
+        let advertised = self.advertised.get(&address.ip());
+        let advertised = advertised.map(|ip| SocketAddr::new(*ip, address.port()));
         [address].into_iter().chain(advertised)
     }
 

@@ -165,6 +165,9 @@ pub(super) struct RoutesChange {
     /// `None` if they are unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
     /// `None` if they are unchanged.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub(super) former_addresses: Option<Arc<BTreeSet<(u64, IpAddr)>>>,
+    /// `None` if they are unchanged.
     pub(super) homes: Option<Arc<BTreeSet<u64>>>,
 }
 
@@ -204,6 +207,8 @@ impl RoutesChange {
             all: old.is_none(),
             scrapes,
             lasting: (old.is_none() || before.lasting != new.lasting).then(|| new.lasting.clone()),
+            former_addresses: (before.former_addresses != new.former_addresses)
+                .then(|| new.former_addresses.clone()),
             homes: (before.homes != new.homes).then(|| new.homes.clone()),
             named: named
                 .map(|(name, service)| (name.clone(), service.clone()))
@@ -225,6 +230,7 @@ impl RoutesChange {
             routes.udp = PortMap::default();
             routes.named = Arc::default();
             routes.scrapes = Arc::default();
+            routes.former_addresses = Arc::default();
             routes.homes = Arc::default();
         }
         for name in &self.unnamed {
@@ -250,6 +256,9 @@ impl RoutesChange {
         }
         if let Some(lasting) = self.lasting {
             routes.lasting = lasting;
+        }
+        if let Some(addresses) = self.former_addresses {
+            routes.former_addresses = addresses;
         }
         if let Some(homes) = self.homes {
             routes.homes = homes;

@@ -13,82 +13,243 @@ use std::{
 };
 
 use catalog::{LocalHost, Port};
-use net::resolver::{NameTracker, Resolver};
+use host::task::until;
+use net::{
+    interfaces::source_towards,
+    resolver::{NameTracker, Resolver},
+};
 use problem::Problem;
-use tokio::sync::watch;
+use tokio::{sync::watch, task::JoinSet, time::Instant};
+use tracing::info;
 
+use super::{
+    StaticConfig,
+    dns_name::DnsName,
+    own_name::{Listening, is_own_name},
+    port_tests::{PortKey, PortTests},
+};
 use crate::Instance;
 
-/// Interval between lookups of a name. The resolver's cache answers most of them.
-const LOOKUP_INTERVAL: Duration = Duration::from_secs(2);
-/// Maximum time for which a new name delays the other services of the file.
-const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
+/// Interval between lookups of a name, and between tests of its ports. The resolver's cache answers most lookups.
+const INTERVAL: Duration = Duration::from_secs(2);
+/// Maximum number of former addresses in a record, which has to fit into a datagram.
+const FORMER_ADDRESSES_MAX: usize = 8;
 
 /// The DNS names of a static file, and their addresses.
 #[derive(Debug)]
 pub struct DnsNames {
     tracker: NameTracker,
+    /// By lower-case name.
+    names: BTreeMap<String, DnsName>,
+    /// Services of the file with `OnUnhealthy=close`.
+    closing_services: BTreeSet<String>,
+    /// Names of this host, in the cluster and in the system.
+    hostnames: [String; 2],
+    advertise_ip: IpAddr,
     host_tx: watch::Sender<LocalHost>,
+    /// The running tests of ports; at most one task.
+    tests: JoinSet<PortTests>,
+    /// Start of the next tests; `None` while some run, or without a name.
+    tests_due: Option<Instant>,
 }
 
 impl DnsNames {
     /// Starts with the [`LocalHost::static_addresses`] of `host_tx`, and keeps them up to date.
     pub fn new(
         resolver: Resolver,
-        advertise_ip: IpAddr,
+        config: &StaticConfig,
         host_tx: watch::Sender<LocalHost>,
     ) -> Self {
         // Other hosts connect to the address too, and are known to have the family of the advertised one.
         let mut tracker =
-            NameTracker::new(resolver, LOOKUP_INTERVAL).preferring_family_of(advertise_ip);
+            NameTracker::new(resolver, INTERVAL).preferring_family_of(config.advertise_ip);
         for (name, address) in &host_tx.borrow().static_addresses {
             tracker.insert(name, Some(*address));
         }
-        Self { tracker, host_tx }
+        Self {
+            tracker,
+            names: BTreeMap::new(),
+            closing_services: BTreeSet::new(),
+            hostnames: [config.hostname.clone(), host::hostname()],
+            advertise_ip: config.advertise_ip,
+            host_tx,
+            tests: JoinSet::new(),
+            tests_due: None,
+        }
     }
 
-    /// Follows the names of `instances` from now on, and waits briefly for the addresses of new ones.
-    pub async fn follow(&mut self, instances: &[Instance]) {
-        let ports = instances
-            .iter()
-            .flat_map(|instance| instance.service.port_list());
-        let names: BTreeSet<String> = ports.filter_map(name_of).collect();
-        self.tracker
-            .set_names(&names.iter().map(String::as_str).collect());
-        self.tracker.settle(FIRST_LOOKUP_TIMEOUT).await;
+    /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at most for `timeout`.
+    pub async fn follow(&mut self, instances: &[Instance], timeout: Duration) {
+        self.set_instances(instances);
+        // The previous agent's addresses come first, so that a failover between two agents counts as one.
+        self.take_addresses();
+        self.tracker.settle(timeout).await;
+        self.take_addresses();
+        // A port of the host's own name is never announced at the wrong address first. These tests are local, and so quick.
+        let tests = PortTests::run(self.ports_to_test(|name| name.own_ports.is_some())).await;
+        self.evaluate(&tests);
         self.publish();
+    }
+
+    fn set_instances(&mut self, instances: &[Instance]) {
+        for name in self.names.values_mut() {
+            name.instances.clear();
+            name.ports.clear();
+        }
+        for service in instances.iter().map(|instance| &instance.service) {
+            for (text, port) in service.port_list().iter().filter_map(named_port) {
+                let name = self.names.entry(text).or_default();
+                name.instances.insert(service.id.clone());
+                name.ports.insert(port);
+            }
+        }
+        self.names.retain(|_, name| !name.instances.is_empty());
+        self.tracker
+            .set_names(&self.names.keys().map(String::as_str).collect());
+        let closing = instances
+            .iter()
+            .filter(|instance| instance.service.traits.closes());
+        self.closing_services = closing
+            .map(|instance| instance.service.name.clone())
+            .collect();
+        self.tests = JoinSet::new();
     }
 
     /// Waits until an address or a problem changes. Cancel safe.
     pub(super) async fn changed(&mut self) {
-        self.tracker.changed().await;
-        self.publish();
+        loop {
+            let has_changed = tokio::select! {
+                () = self.tracker.changed() => {
+                    self.take_addresses();
+                    true
+                }
+                () = until(self.tests_due) => {
+                    let ports = self.ports_to_test(|_| true);
+                    host::task::spawn_in(&mut self.tests, PortTests::run(ports));
+                    self.tests_due = None;
+                    false
+                }
+                Some(Ok(tests)) = self.tests.join_next() => self.evaluate(&tests),
+            };
+            if has_changed {
+                return self.publish();
+            }
+        }
+    }
+
+    /// Takes the results of the lookups.
+    fn take_addresses(&mut self) {
+        for (text, address) in self.tracker.addresses() {
+            let Some(name) = self.names.get_mut(&text) else {
+                continue;
+            };
+            name.resolve_to(&text, address, Instant::now());
+            // With a loopback address to advertise, all hosts are on this machine.
+            let is_own =
+                is_own_name(&text, address, &self.hostnames) && !self.advertise_ip.is_loopback();
+            name.own_ports = is_own.then(|| name.own_ports.take().unwrap_or_default());
+        }
+    }
+
+    fn ports_to_test(&self, is_wanted: fn(&DnsName) -> bool) -> Vec<(IpAddr, PortKey)> {
+        let local_ip = self.local_ip();
+        let names = self.names.iter().filter(|(_, name)| is_wanted(name));
+        Vec::from_iter(names.flat_map(|(text, name)| {
+            name.ports_to_test(&self.tracker.alternatives(text), local_ip)
+        }))
+    }
+
+    /// The advertised address, or the one that takes its place behind NAT.
+    fn local_ip(&self) -> IpAddr {
+        source_towards(self.advertise_ip).unwrap_or(self.advertise_ip)
+    }
+
+    /// Acts on the results of tests and on the time, and schedules the next tests. Returns whether a record may have to change.
+    fn evaluate(&mut self, tests: &PortTests) -> bool {
+        let (now, local_ip) = (Instant::now(), self.local_ip());
+        let failing = self.host_tx.borrow().failing_targets.clone();
+        let mut has_changed = false;
+        for (text, name) in &mut self.names {
+            has_changed |= name.locate_servers(tests, local_ip);
+            let alternatives = self.tracker.alternatives(text);
+            if let Some(address) = name.leave_dead_address(&alternatives, tests, &failing, now) {
+                info!(name = text, %address, "an address of a DNS name has failed, so another one is used");
+                self.tracker.switch(text, address);
+                has_changed = true;
+            }
+            if name.former.end_rotation(now) {
+                info!(name = text, "the DNS name has stopped rotating");
+                has_changed = true;
+            }
+        }
+        self.tests_due = (!self.names.is_empty()).then(|| now + INTERVAL);
+        has_changed
     }
 
     fn publish(&self) {
         let addresses = BTreeMap::from_iter(self.tracker.addresses());
+        let (mut own_names, mut loopback_ports) = (BTreeSet::new(), BTreeMap::new());
+        for (text, name) in self
+            .names
+            .iter()
+            .filter(|(_, name)| name.own_ports.is_some())
+        {
+            own_names.insert(text.clone());
+            let ports = name
+                .ports
+                .iter()
+                .filter(|port| name.listening(**port) == Listening::Both);
+            loopback_ports.extend(ports.filter_map(|port| Some((*port, name.address?))));
+        }
         self.host_tx.send_if_modified(|host| {
-            let previous = std::mem::replace(&mut host.static_addresses, addresses);
-            previous != host.static_addresses
+            let differs = host.static_addresses != addresses
+                || host.own_names != own_names
+                || host.loopback_ports != loopback_ports;
+            host.static_addresses = addresses;
+            host.own_names = own_names;
+            host.loopback_ports = loopback_ports;
+            differs
         });
     }
 
-    /// Writes the current addresses into the ports of `instance`. Returns whether a port changed.
+    /// Writes the current and the former addresses into the record of `instance`. Returns whether that has changed.
     pub fn apply(&self, instance: &mut Instance) -> bool {
-        let announced = instance.service.port_list();
-        let written = instance.written_ports.as_deref().unwrap_or(announced);
-        let host = self.host_tx.borrow();
-        let mut ports = written.to_vec();
+        let service = &mut instance.service;
+        let written = instance
+            .written_ports
+            .as_deref()
+            .unwrap_or_else(|| service.port_list());
+        let (mut ports, mut former) = (written.to_vec(), BTreeSet::new());
         for port in &mut ports {
-            if let Some(address) = name_of(port).and_then(|name| host.static_addresses.get(&name)) {
-                port.ip = address.to_string();
-            }
+            let named =
+                named_port(port).and_then(|(text, key)| Some((self.names.get(&text)?, key)));
+            let Some((
+                name @ DnsName {
+                    address: Some(address),
+                    ..
+                },
+                key,
+            )) = named
+            else {
+                continue;
+            };
+            port.ip = match name.listening(key) {
+                Listening::Loopback => address.to_string(),
+                Listening::Advertised | Listening::Both => self.advertise_ip.to_string(),
+            };
+            former.extend(name.former.abandoned());
         }
-        if ports == announced {
+        let mut traits = service.traits.clone();
+        // Go Sidecar leaves out an instance if only some of its service have traits.
+        if self.closing_services.contains(&service.name) {
+            let former = former.into_iter().take(FORMER_ADDRESSES_MAX);
+            traits.set_former_addresses(&Vec::from_iter(former));
+        }
+        if ports == service.port_list() && traits == service.traits {
             return false;
         }
         instance.written_ports = Some(written.to_vec());
-        instance.service.ports = Some(ports);
+        (service.ports, service.traits) = (Some(ports), traits);
         true
     }
 
@@ -109,7 +270,9 @@ impl DnsNames {
     }
 }
 
-/// The name to resolve for a port, in lower case.
-fn name_of(port: &Port) -> Option<String> {
-    (port.service_port != 0 && Port::is_dns_name(&port.ip)).then(|| port.ip.to_ascii_lowercase())
+/// Returns the name to resolve for a port, in lower case, and the real port.
+fn named_port(port: &Port) -> Option<(String, PortKey)> {
+    let key = (port.protocol()?, port.port);
+    (port.service_port != 0 && Port::is_dns_name(&port.ip))
+        .then(|| (port.ip.to_ascii_lowercase(), key))
 }

@@ -20,11 +20,7 @@ fn config(path: impl Into<PathBuf>) -> StaticConfig {
 }
 
 fn dns_names(host: LocalHost) -> DnsNames {
-    DnsNames::new(
-        Resolver::default(),
-        config("").advertise_ip,
-        watch::Sender::new(host),
-    )
+    DnsNames::new(Resolver::default(), &config(""), watch::Sender::new(host))
 }
 
 fn parsed(value: &Value) -> Vec<Instance> {
@@ -616,7 +612,7 @@ async fn routed_name_has_its_stored_address_until_the_first_answer() {
     });
     let mut instance = written[0].clone();
     let ips = |instance: &Instance| [0, 1].map(|at| instance.service.port_list()[at].ip.clone());
-    names.follow(&written).await;
+    names.follow(&written, FIRST_LOOKUP_TIMEOUT).await;
     assert!(names.apply(&mut instance));
     assert_eq!(ips(&instance), ["10.0.0.7", "DB.localhost"]);
 

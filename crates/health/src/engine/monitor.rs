@@ -142,6 +142,7 @@ impl<P: Probe> HealthChecker<P> {
         MonitoredInstance {
             task: self.start(&instance.service, &plan),
             container_names: instance.container_names(),
+            has_dns_names: instance.written_ports.is_some(),
             service: instance.service,
             is_leaving: instance.is_leaving,
             is_unlabelled: instance.is_unlabelled,

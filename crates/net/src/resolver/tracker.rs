@@ -34,8 +34,10 @@ pub struct NameTracker {
 
 #[derive(Debug)]
 struct TrackedName {
-    /// Address from the last successful lookup.
+    /// One of the `listed` addresses, or the one that was known before the first lookup.
     address: Option<IpAddr>,
+    /// Result of the last successful lookup.
+    listed: Vec<IpAddr>,
     /// Reason why the latest lookup failed.
     error: Option<String>,
     _task: AbortOnDropHandle<()>,
@@ -83,6 +85,7 @@ impl NameTracker {
     pub fn insert(&mut self, name: &str, address: Option<IpAddr>) {
         let tracked = TrackedName {
             address,
+            listed: Vec::new(),
             error: None,
             _task: self.spawn_lookups(name.to_owned()),
         };
@@ -127,10 +130,11 @@ impl NameTracker {
             };
             let has_route = |address| source_towards(address).is_some();
             let (address, error) = match result {
-                Ok(listed) => (
-                    select(&listed, tracked.address, self.family, has_route),
-                    None,
-                ),
+                Ok(listed) => {
+                    let selected = select(&listed, tracked.address, self.family, has_route);
+                    tracked.listed = listed;
+                    (selected, None)
+                }
                 Err(error) => (tracked.address, Some(error.reason)),
             };
             if (address, &error) != (tracked.address, &tracked.error) {
@@ -144,6 +148,26 @@ impl NameTracker {
     pub fn addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
+    }
+
+    /// The other addresses of a name in the same family. They are in ascending order from the current one on, so repeated
+    /// switches to the first of them visit all.
+    pub fn alternatives(&self, name: &str) -> Vec<IpAddr> {
+        let tracked = self.names.get(name);
+        let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
+            return Vec::new();
+        };
+        let mut others = tracked.listed.clone();
+        others.retain(|other| *other != current && other.is_ipv4() == current.is_ipv4());
+        others.sort_unstable_by_key(|other| (*other < current, *other));
+        others
+    }
+
+    /// Makes one of the [`Self::alternatives`] the address of a name.
+    pub fn switch(&mut self, name: &str, address: IpAddr) {
+        if let Some(tracked) = self.names.get_mut(name) {
+            tracked.address = Some(address);
+        }
     }
 
     /// The names whose latest lookup failed, with the reason.
@@ -188,6 +212,20 @@ mod tests {
             assert_eq!(selected, Some(expected), "{listed:?} {current:?}");
         }
         assert_eq!(select(&[v6, first], None, None, |_| true), Some(v6));
+    }
+
+    #[tokio::test]
+    async fn switches_visit_all_addresses_of_the_family() {
+        let listed: [IpAddr; 4] =
+            ["10.0.0.3", "fd00::1", "10.0.0.1", "10.0.0.2"].map(|text| text.parse().unwrap());
+        let [third, _, first, second] = listed;
+        let mut tracker = NameTracker::new(Resolver::default(), Duration::from_secs(60));
+        tracker.insert("not a name", Some(second));
+        tracker.names.get_mut("not a name").unwrap().listed = listed.into();
+        for expected in [[third, first], [first, second], [second, third]] {
+            assert_eq!(tracker.alternatives("not a name"), expected);
+            tracker.switch("not a name", expected[0]);
+        }
     }
 
     #[tokio::test]

@@ -1,32 +1,40 @@
-//! The end of open connections to the instances of services with `OnUnhealthy=close`, and to a former home of data.
+//! The end of open connections to the instances of services with `OnUnhealthy=close`, to the addresses that such
+//! instances have left, and to a former home of data.
 //!
 //! A connection outlasts its endpoint's place in the route, and in mode tcp even its port. So the signal belongs to the
 //! instance, or to the home.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll},
 };
 
 use routes::Routes;
-use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
 
 use super::upstream::Upstream;
 use crate::lock;
 
-/// A signal for each instance in [`Routes::lasting`], and for each of [`Routes::homes`].
+/// Tells connections when to close.
 #[derive(Debug, Default)]
-pub(super) struct CloseSignals(Mutex<BTreeMap<u64, CancellationToken>>);
+pub(super) struct CloseSignals {
+    /// A signal for each instance in [`Routes::lasting`], and for each of [`Routes::homes`].
+    signals: Mutex<BTreeMap<u64, CancellationToken>>,
+    /// [`Routes::former_addresses`].
+    former_tx: watch::Sender<Arc<BTreeSet<(u64, IpAddr)>>>,
+}
 
 /// Completes when a connection has to close; never for a service without the label or a home.
-pub(super) struct Cut(Option<Pin<Box<WaitForCancellationFutureOwned>>>);
+pub(super) struct Cut<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>);
 
 impl CloseSignals {
     /// Adds the new instances. It precedes their first connection.
     pub(super) fn extend(&self, routes: &Routes) {
-        let mut signals = lock(&self.0);
+        let mut signals = lock(&self.signals);
         for token in routes.lasting.iter().chain(&*routes.homes) {
             signals.entry(*token).or_default();
         }
@@ -34,8 +42,11 @@ impl CloseSignals {
 
     /// Closes the connections that these routes no longer allow. The routes are in force, so the clients reach another instance.
     pub(super) fn cut(&self, routes: &Routes) {
+        self.former_tx.send_if_modified(|former| {
+            std::mem::replace(former, routes.former_addresses.clone()) != *former
+        });
         let lasts = |token: &u64| routes.lasting.contains(token) || routes.homes.contains(token);
-        let ended = Vec::from_iter(lock(&self.0).extract_if(.., |token, _| !lasts(token)));
+        let ended = Vec::from_iter(lock(&self.signals).extract_if(.., |token, _| !lasts(token)));
         if ended.is_empty() {
             return;
         }
@@ -60,20 +71,33 @@ impl CloseSignals {
         self.of(upstream).await;
     }
 
-    pub(super) fn of(&self, upstream: &Upstream) -> Cut {
-        Cut(upstream.close_key().map(|token| {
-            let signal = lock(&self.0).get(&token).cloned().unwrap_or_else(|| {
-                // The instance has failed since it was selected.
-                let ended = CancellationToken::new();
-                ended.cancel();
-                ended
-            });
-            Box::pin(signal.cancelled_owned())
-        }))
+    pub(super) fn of<'a>(&'a self, upstream: &'a Upstream) -> Cut<'a> {
+        let Some(token) = upstream.close_key() else {
+            return Cut(None);
+        };
+        let signal = lock(&self.signals).get(&token).cloned();
+        Cut(Some(Box::pin(async move {
+            // Without a signal, the instance has failed since it was selected.
+            if let Some(signal) = signal {
+                signal
+                    .run_until_cancelled(self.address_is_left(token, upstream))
+                    .await;
+            }
+        })))
+    }
+
+    /// Completes when the instance with this token has left the address of `upstream`.
+    async fn address_is_left(&self, token: u64, upstream: &Upstream) {
+        // An address that is routed stays: another port of the instance may have left it, or the instance may have returned.
+        upstream.retired.cancelled().await;
+        let address = (token, upstream.destination.instance().ip());
+        let mut former_rx = self.former_tx.subscribe();
+        // This borrows the sender, so the channel stays open.
+        drop(former_rx.wait_for(|former| former.contains(&address)).await);
     }
 }
 
-impl Future for Cut {
+impl Future for Cut<'_> {
     type Output = ();
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<()> {

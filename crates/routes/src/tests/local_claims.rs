@@ -72,6 +72,7 @@ fn change(previous: Status, record: Service) -> Change {
         time: record.updated,
         service: Arc::new(record),
         previous,
+        address_changes: Vec::new(),
         derived: false,
     }
 }

@@ -1,0 +1,159 @@
+//! Makes Go Sidecars reload their proxies after an instance of this host has changed its address.
+//!
+//! Go Sidecar stores the new record, but reloads only for an unknown ID or a new status. A tombstone with an ID of its own causes
+//! that reload, and affects no route.
+
+use std::{
+    collections::BTreeMap,
+    time::{Duration, Instant},
+};
+
+use catalog::{Now, Service, Status, Timestamp, Traits};
+use host::backoff::Backoff;
+
+use super::{InstanceKey, Replica};
+
+/// Delays between a change and its reload. The first lets the record arrive. They grow so that a rotating DNS name does not
+/// reload every HAProxy in the cluster at each change.
+const DELAYS: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
+/// The longest of them, and the time without a change that resets them.
+const DELAY_MAX: Duration = Duration::from_secs(300);
+/// Minimum delay of a second reload, for a Go Sidecar that has missed the record and gets it in its next state exchange.
+const REPEAT_AFTER: Duration = Duration::from_secs(30);
+
+/// The reloads for the instances that have recently changed their address.
+#[derive(Debug, Default)]
+pub(super) struct GoReloads(BTreeMap<InstanceKey, Reload>);
+
+#[derive(Debug)]
+struct Reload {
+    delays: Backoff,
+    changed_at: Instant,
+    due: Option<Instant>,
+    /// Whether another reload follows the one that is due.
+    is_repeated: bool,
+}
+
+impl GoReloads {
+    /// Schedules the reloads for a new address.
+    pub(super) fn schedule(&mut self, key: &InstanceKey, now: Instant) {
+        self.0
+            .retain(|_, reload| reload.due.is_some() || now < reload.changed_at + DELAY_MAX);
+        let previous = self.0.remove(key);
+        let (mut delays, earlier) =
+            previous.map_or((DELAYS, None), |reload| (reload.delays, reload.due));
+        let due = now + delays.next_pause();
+        let reload = Reload {
+            delays,
+            changed_at: now,
+            due: Some(earlier.map_or(due, |earlier| earlier.min(due))),
+            is_repeated: true,
+        };
+        self.0.insert(key.clone(), reload);
+    }
+
+    pub(super) fn next_deadline(&self) -> Option<Instant> {
+        self.0.values().filter_map(|reload| reload.due).min()
+    }
+
+    /// Returns the instances whose reload is due.
+    fn take_due(&mut self, now: Instant) -> Vec<InstanceKey> {
+        let mut keys = Vec::new();
+        for (key, reload) in &mut self.0 {
+            if reload.due.is_some_and(|due| due <= now) {
+                let is_repeated = std::mem::take(&mut reload.is_repeated);
+                reload.due =
+                    is_repeated.then(|| now + reload.delays.next_pause().max(REPEAT_AFTER));
+                keys.push(key.clone());
+            }
+        }
+        keys
+    }
+}
+
+impl Replica {
+    /// Publishes one tombstone for all reloads that are due.
+    pub(super) fn reload_go_members(&mut self, now: Now) {
+        let due = self.go_reloads.take_due(now.monotonic);
+        // An instance that has gone has a tombstone of its own.
+        let moved = due.iter().find_map(|key| self.live_record(key));
+        let Some(moved) = moved.filter(|_| !self.go_members.is_empty()) else {
+            return;
+        };
+        // It keeps the name and the mode, since Go Sidecar may take the mode of a service from a tombstone.
+        let tombstone = Service {
+            id: format!(
+                "go-reload-{:x}",
+                now.wall.since(Timestamp::EPOCH).as_millis()
+            ),
+            hostname: self.hostname.clone(),
+            status: Status::Tombstone,
+            ports: None,
+            traits: Traits::default(),
+            ..Service::clone(moved)
+        };
+        self.publish(tombstone, now, Timestamp::EPOCH);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use health::LocalUpdate;
+
+    use super::*;
+    use crate::{
+        member_meta::Kind,
+        replica::tests::Observed,
+        test_cluster::{now, service},
+    };
+
+    /// Runs an hour in which the address changes at these seconds. Returns the seconds of the tombstones.
+    fn reloads(peer: Kind, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
+        let mut replica = Observed::new("me", "c", [], now(0));
+        replica.member_up("peer", peer, now(0));
+        replica.joined(now(0));
+        let (mut host, mut reloads) = (1, Vec::new());
+        for second in 1..3600 {
+            if changes_at(second) {
+                host = 3 - host;
+            }
+            let mut service = service("me", "db", 0, Status::Alive);
+            service.ports = Some(vec![catalog::Port {
+                kind: "tcp".into(),
+                port: 5432,
+                service_port: 10_432,
+                ip: format!("10.0.0.{host}"),
+                access: catalog::Access::Public,
+                claim_state: catalog::ClaimState::Holding,
+            }]);
+            let update = LocalUpdate::Present {
+                service,
+                checked: true,
+                can_serve: false,
+                container_names: Vec::new(),
+            };
+            replica.local(update, now(second));
+            let broadcasts = replica.tick(now(second)).broadcasts;
+            let tombstones = broadcasts.iter().filter(|record| record.is_tombstone());
+            reloads.extend(tombstones.map(|_| second));
+        }
+        assert!(replica.record("me", "db").unwrap().is_alive());
+        reloads
+    }
+
+    #[test]
+    fn failover_and_failback_each_cause_two_reloads_if_a_go_sidecar_is_a_member() {
+        let changes_at = |second| [100, 700].contains(&second);
+        assert_eq!(reloads(Kind::Go, changes_at), [102, 132, 702, 732]);
+        assert_eq!(reloads(Kind::Ours, changes_at), [0; 0]);
+    }
+
+    #[test]
+    fn rotation_causes_one_reload_in_five_minutes() {
+        for period in [5, 60] {
+            let mut reloads = reloads(Kind::Go, |second| second % period == 0);
+            reloads.retain(|second| *second >= 600);
+            assert_eq!(reloads.len(), 10, "{period}: {reloads:?}");
+        }
+    }
+}

@@ -1,0 +1,145 @@
+//! One DNS name of the static file: its address in use, and the facts that decide on that.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
+};
+
+use catalog::Protocol;
+use tokio::time::Instant;
+use tracing::info;
+
+use super::{
+    dead_address::{Observation, Outage},
+    former_addresses::FormerAddresses,
+    own_name::Listening,
+    port_tests::{PortKey, PortTests},
+};
+
+/// Maximum number of other addresses that are tested when the one in use fails.
+const ALTERNATIVES_MAX: usize = 8;
+
+/// State of one name.
+#[derive(Debug, Default)]
+pub(super) struct DnsName {
+    /// IDs of the instances that have it.
+    pub(super) instances: BTreeSet<String>,
+    /// Their ports with this name.
+    pub(super) ports: BTreeSet<PortKey>,
+    pub(super) address: Option<IpAddr>,
+    pub(super) former: FormerAddresses,
+    /// Present for the host's own name: the ports on which a server has listened.
+    pub(super) own_ports: Option<BTreeMap<PortKey, Listening>>,
+    outage: Option<Outage>,
+}
+
+impl DnsName {
+    /// Takes the address that DNS lists.
+    pub(super) fn resolve_to(&mut self, name: &str, address: IpAddr, now: Instant) {
+        let Some(old) = self.address.replace(address).filter(|old| *old != address) else {
+            return;
+        };
+        let was_rotating = self.former.is_rotating();
+        self.former.replace(old, address);
+        self.former.count_change(now);
+        self.outage = None;
+        if self.former.is_rotating() && !was_rotating {
+            info!(
+                name,
+                "the DNS name rotates among several addresses, so its changes close no connections"
+            );
+        }
+    }
+
+    /// Returns the ports to test. `local_ip` is the address at which this host gets the connections to its advertised one.
+    pub(super) fn ports_to_test(
+        &self,
+        alternatives: &[IpAddr],
+        local_ip: IpAddr,
+    ) -> Vec<(IpAddr, PortKey)> {
+        let Some(address) = self.address else {
+            return Vec::new();
+        };
+        if self.own_ports.is_some() {
+            let ports = self.ports.iter();
+            return Vec::from_iter(ports.flat_map(|port| [(address, *port), (local_ip, *port)]));
+        }
+        if alternatives.is_empty() {
+            return Vec::new();
+        }
+        let count = if self.outage.is_some() {
+            ALTERNATIVES_MAX
+        } else {
+            0
+        };
+        let addresses = alternatives.iter().copied().take(count).chain([address]);
+        Vec::from_iter(addresses.flat_map(|ip| self.tcp_ports().map(move |port| (ip, port))))
+    }
+
+    /// Notes where the servers of the host's own name listen. Returns whether that has changed.
+    pub(super) fn locate_servers(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
+        let (Some(own_ports), Some(address)) = (&mut self.own_ports, self.address) else {
+            return false;
+        };
+        let before = own_ports.clone();
+        own_ports.retain(|port, _| self.ports.contains(port));
+        own_ports.extend(self.ports.iter().filter_map(|&port| {
+            let listening = Listening::of(
+                tests.is_open(address, port)?,
+                tests.is_open(local_ip, port)?,
+            );
+            Some((port, listening?))
+        }));
+        *own_ports != before
+    }
+
+    /// Changes to one of the `alternatives` if the address in use has failed, and returns that. `failing` has the IDs of the
+    /// instances that fail their checks.
+    pub(super) fn leave_dead_address(
+        &mut self,
+        alternatives: &[IpAddr],
+        tests: &PortTests,
+        failing: &BTreeSet<String>,
+        now: Instant,
+    ) -> Option<IpAddr> {
+        let old = self.address.filter(|_| self.own_ports.is_none())?;
+        let open_ports = |ip| -> Option<usize> {
+            let results = self
+                .tcp_ports()
+                .map(|port| tests.is_open(ip, port).map(usize::from));
+            results.sum()
+        };
+        let current = Observation {
+            fails_checks: self.instances.is_subset(failing),
+            ports: self.tcp_ports().count(),
+            open_ports: open_ports(old)?,
+        };
+        if current.is_working() {
+            self.outage = None;
+            return None;
+        }
+        let tested = Vec::from_iter(
+            alternatives
+                .iter()
+                .filter_map(|ip| Some((*ip, open_ports(*ip)?))),
+        );
+        let outage = self.outage.get_or_insert_with(|| Outage::new(now));
+        let new = outage.next_address(current, tested, now)?;
+        self.former.replace(old, new);
+        self.address = Some(new);
+        Some(new)
+    }
+
+    /// Where the server of a port listens, if this is the host's own name.
+    pub(super) fn listening(&self, port: PortKey) -> Listening {
+        let listening = self.own_ports.as_ref().and_then(|ports| ports.get(&port));
+        listening.copied().unwrap_or_default()
+    }
+
+    fn tcp_ports(&self) -> impl Iterator<Item = PortKey> {
+        self.ports
+            .iter()
+            .copied()
+            .filter(|port| port.0 == Protocol::Tcp)
+    }
+}

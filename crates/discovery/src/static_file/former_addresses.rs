@@ -1,0 +1,139 @@
+//! Tells a failover from a rotation, and so decides which addresses a DNS name has left for good. Pure.
+//!
+//! Connections have to leave a former primary, but may stay at the replicas among which a reader endpoint rotates. One change
+//! looks the same in both cases, so the rate of changes decides.
+
+use std::{net::IpAddr, time::Duration};
+
+use tokio::time::Instant;
+
+/// Changes that are at least this far apart are unrelated.
+const SERIES_GAP: Duration = Duration::from_secs(300);
+/// Number of changes in a series that count as failovers: one, and its failback.
+const FAILOVERS_MAX: u32 = 2;
+/// A rotation is over after this many times the longest gap between its changes.
+const GAPS_AWAITED: u32 = 3;
+/// Minimum of that time. Name servers whose caches disagree cause a short rotation after a failover.
+const ROTATION_MIN: Duration = Duration::from_secs(15);
+/// Maximum number of addresses to remember. They are gossiped, and a name may never repeat one.
+const ADDRESSES_MAX: usize = 4;
+
+/// The recent addresses of one name.
+#[derive(Debug, Default)]
+pub(super) struct FormerAddresses {
+    /// Oldest first, without the current one.
+    addresses: Vec<IpAddr>,
+    series: Option<Series>,
+    /// End of the current rotation, unless the name changes again.
+    rotates_until: Option<Instant>,
+}
+
+/// Changes that have followed each other within [`SERIES_GAP`].
+#[derive(Debug, Clone, Copy)]
+struct Series {
+    changes: u32,
+    last_change: Instant,
+    longest_gap: Duration,
+}
+
+impl FormerAddresses {
+    /// Records that the name has another address in use, for whatever reason.
+    pub(super) fn replace(&mut self, old: IpAddr, new: IpAddr) {
+        self.addresses.retain(|address| *address != new);
+        self.addresses.push(old);
+        if self.addresses.len() > ADDRESSES_MAX {
+            self.addresses.remove(0);
+        }
+    }
+
+    /// Records that DNS has stopped listing the address in use.
+    pub(super) fn count_change(&mut self, now: Instant) {
+        let series = match self.series {
+            Some(series) if now - series.last_change < SERIES_GAP => Series {
+                changes: series.changes.saturating_add(1),
+                last_change: now,
+                longest_gap: series.longest_gap.max(now - series.last_change),
+            },
+            _ => Series {
+                changes: 1,
+                last_change: now,
+                longest_gap: Duration::ZERO,
+            },
+        };
+        let awaited = (series.longest_gap * GAPS_AWAITED).clamp(ROTATION_MIN, SERIES_GAP);
+        self.rotates_until = (series.changes > FAILOVERS_MAX).then(|| now + awaited);
+        self.series = Some(series);
+    }
+
+    /// Ends a rotation whose next change is overdue. Returns whether there was one.
+    pub(super) fn end_rotation(&mut self, now: Instant) -> bool {
+        self.rotates_until.take_if(|until| *until <= now).is_some()
+    }
+
+    pub(super) fn is_rotating(&self) -> bool {
+        self.rotates_until.is_some()
+    }
+
+    /// The addresses that should have no connections.
+    pub(super) fn abandoned(&self) -> &[IpAddr] {
+        if self.is_rotating() {
+            &[]
+        } else {
+            &self.addresses
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Runs an hour in which the name goes to the next of `servers` addresses at these seconds. Returns the seconds at which a
+    /// client loses its connection, after which it connects to the current address.
+    fn disconnects(servers: u8, changes_at: impl Fn(u64) -> bool) -> Vec<u64> {
+        let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
+        let mut former = FormerAddresses::default();
+        let (mut current, mut connected, mut disconnects) = (0, 0, Vec::new());
+        for second in 1..3600 {
+            let now = start + Duration::from_secs(second);
+            if changes_at(second) {
+                let next = (current + 1) % servers;
+                former.replace(address(current), address(next));
+                former.count_change(now);
+                current = next;
+            }
+            former.end_rotation(now);
+            assert!(!former.abandoned().contains(&address(current)));
+            assert!(former.addresses.len() <= ADDRESSES_MAX);
+            if former.abandoned().contains(&address(connected)) {
+                connected = current;
+                disconnects.push(second);
+            }
+        }
+        disconnects
+    }
+
+    #[test]
+    fn every_failover_and_failback_closes_connections_at_once() {
+        for changes in [&[100, 700, 1300, 1900][..], &[100, 130, 1000, 1001]] {
+            assert_eq!(disconnects(2, |second| changes.contains(&second)), changes);
+        }
+    }
+
+    #[test]
+    fn rotation_closes_connections_only_at_its_first_two_changes() {
+        for (servers, period) in [(2, 5), (2, 60), (3, 5), (15, 60), (250, 5), (2, 240)] {
+            let disconnects = disconnects(servers, |second| second % period == 0);
+            assert_eq!(disconnects, [period, 2 * period], "{servers} {period}");
+        }
+    }
+
+    #[test]
+    fn failover_with_disagreeing_name_servers_ends_at_the_new_primary() {
+        let changes = [100, 102, 106, 108, 110];
+        assert_eq!(
+            disconnects(2, |second| changes.contains(&second)),
+            [100, 102, 125]
+        );
+    }
+}

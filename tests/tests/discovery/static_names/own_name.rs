@@ -1,0 +1,81 @@
+//! The host's own name, which resolves to a loopback address.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use blackbox::{AgentBuilder, Answer, Lab, Responder, sidecar};
+use serde_json::{Value, json};
+
+use super::{
+    SERVICE_PORT, announcer, database, pooled_connection, released, server, with_name_server,
+};
+use crate::{
+    fixtures::{
+        agent::v2_document,
+        check::{equals, wait},
+        plane::*,
+        source::record,
+    },
+    upgrade::replace,
+};
+
+const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::new(127, 0, 1, 1));
+
+/// An entry whose port and service port have the same last digits.
+fn entry(service: &str, name: &str, number: u16) -> Value {
+    let mut entry = target(service, "http", 8000 + number, 10_000 + number);
+    entry["Service"]["Ports"][0]["IP"] = json!(name);
+    checked(entry, &format!("http://{name}:{}/", 8000 + number))
+}
+
+#[test]
+fn port_is_announced_where_other_hosts_reach_it() {
+    let lab = Lab::new(&["announcer", "other"]);
+    let (own, advertised) = (lab.host(0), IpAddr::from(lab.host(0).ip));
+    let everywhere = IpAddr::from(Ipv4Addr::UNSPECIFIED);
+    let services = [
+        ("everywhere", "own.lab", everywhere, advertised),
+        ("outside", "own.lab", advertised, advertised),
+        ("inside", "own.lab", LOOPBACK, LOOPBACK),
+        ("local", "localhost", everywhere, Ipv4Addr::LOCALHOST.into()),
+    ];
+    let numbered = || (0_u16..).zip(services);
+    let entries = Vec::from_iter(
+        numbered().map(|(number, (service, name, ..))| entry(service, name, number)),
+    );
+    let agent = announcer(&lab, &entries).start();
+    let _other = AgentBuilder::new(&lab, 1).start();
+    wait_ready(&agent);
+
+    // The servers start after the agent, as they may at a boot.
+    for (number, (service, _, listens_on, announced)) in numbered() {
+        let server = Responder::start(own, (listens_on, 8000 + number).into());
+        server.set("/", Answer::ok(service));
+        wait("the address is announced", || {
+            equals(
+                &record(&agent, service)["Ports"][0]["IP"],
+                &json!(announced),
+            )
+        });
+        wait_served(own, 10_000 + number, service);
+        if announced == advertised {
+            wait_served(lab.host(1), 10_000 + number, service);
+        }
+    }
+}
+
+#[test]
+fn upgrade_keeps_the_connections_of_local_clients() {
+    let lab = Lab::new(&["announcer", "other"]);
+    let _server = server(&lab, 0);
+    let entry = with(database("own.lab"), "OnUnhealthy", "close");
+    let mut agent = announcer(&lab, &[entry]).program(&released(&lab)).start();
+    let connection = pooled_connection(lab.host(0));
+
+    replace(&mut agent, &with_name_server(&lab, "upgraded", &sidecar()));
+    let _other = AgentBuilder::new(&lab, 1).start();
+    wait_served(lab.host(1), SERVICE_PORT, "announcer");
+    ping(&connection).unwrap();
+    // Servers such as Redis in protected mode admit only clients from a loopback address.
+    let routes = v2_document(&agent, "routes").unwrap();
+    contains(routes, &LOOPBACK.to_string()).unwrap();
+}
