@@ -3,7 +3,7 @@
 
 use std::path::{Path, PathBuf};
 
-use blackbox::{Engine, IMAGE, Lab, Page, Request, project, require, sidecar, stripped};
+use blackbox::{Engine, IMAGE, Lab, Page, Request, Traffic, project, require, sidecar, stripped};
 
 use super::site::{Site, localhost};
 use crate::{commands::demo::await_samples, fixtures::source::assert_parts};
@@ -102,18 +102,20 @@ fn playground_builds_its_image_and_follows_failed_checks_and_restarts() {
     await_samples(site.host, service_ports, &all);
     assert!(site.browse("/ui/").contains("<html"));
 
-    for change in [
-        "restart host2",
-        "restart hello2",
-        "up --detach --force-recreate",
-    ] {
+    for change in ["restart hello2", "up --detach --force-recreate"] {
         compose(change);
         await_samples(site.host, service_ports, &all);
     }
+    // The clients of the first host notice neither the restart of another agent nor a failed check.
+    let traffic = Traffic::start(lab.host(0), service_ports[0], 50);
+    compose("restart host2");
+    await_samples(site.host, service_ports, &all);
     let fail = Request::post("/health?status=500");
     let response = site.host.request(localhost(8082), &fail);
     response.expect("the sample responds");
     await_samples(site.host, service_ports, &["host1", "host3"]);
+    let report = traffic.stop();
+    assert_eq!(report.failed, 0, "{:#?}", report.failures);
 
     compose("down");
     for port in service_ports {
