@@ -6,7 +6,7 @@
 # A stopped agent is expected back. To take the host out of its cluster, send the agent SIGTERM first:
 #
 #   docker kill --signal SIGTERM sidecar && docker wait sidecar
-#   docker compose --file docker/compose.haproxy.yaml down
+#   docker compose --file docker/compose.haproxy.yaml down --volumes
 services:
   sidecar:
     image: sidecar
