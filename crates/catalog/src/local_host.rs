@@ -53,8 +53,8 @@ pub struct LocalHost {
     pub static_addresses: BTreeMap<String, IpAddr>,
     /// Those of these names that are the host's own, and resolve to a loopback address.
     pub own_names: BTreeSet<String>,
-    /// IDs of the instances with such DNS names that are unhealthy, and have failed their latest check.
-    pub failing_targets: BTreeSet<String>,
+    /// Unhealthy instances with such DNS names that have failed their latest check: by ID, the addresses that they had then.
+    pub failing_targets: BTreeMap<String, Vec<IpAddr>>,
     /// Services that Compose runs here without the file of `sidecar compose`, as `PROJECT/SERVICE`.
     pub unshared_services: BTreeSet<String>,
     /// The homes of services with data, as far as this host knows them.

@@ -243,7 +243,7 @@ impl<P: Probe> HealthChecker<P> {
                 let gone = self.monitored.remove(&id)?;
                 self.damped_until.remove(&id);
                 self.nat.release(&id, &[]);
-                set_failing(&self.config.host_tx, &id, false);
+                set_failing(&self.config.host_tx, &id, None);
                 self.config.status_tx.send_modify(|checks| {
                     checks.by_instance.remove(&id);
                 });
@@ -339,7 +339,11 @@ impl<P: Probe> HealthChecker<P> {
         let is_damped = monitored.state.damped_until().is_some();
         if monitored.has_dns_names {
             let is_failing = !healthy && monitored.state.status == Status::Unhealthy;
-            set_failing(&self.config.host_tx, &outcome.id, is_failing);
+            set_failing(
+                &self.config.host_tx,
+                &outcome.id,
+                is_failing.then_some(&monitored.service),
+            );
         }
         let evidence = evidence(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
@@ -444,10 +448,15 @@ pub fn preview(config: &HealthConfig, instance: &Instance) -> CheckStatus {
 }
 
 /// Updates [`LocalHost::failing_targets`], by which the static source tries another address of a DNS name.
-fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, is_failing: bool) {
-    host_tx.send_if_modified(|host| match is_failing {
-        true => host.failing_targets.insert(id.to_owned()),
-        false => host.failing_targets.remove(id),
+fn set_failing(host_tx: &watch::Sender<LocalHost>, id: &str, failed: Option<&Service>) {
+    let addresses = failed
+        .map(|service| Vec::from_iter(service.port_list().iter().filter_map(Service::address_of)));
+    host_tx.send_if_modified(|host| {
+        let before = match addresses.clone() {
+            Some(addresses) => host.failing_targets.insert(id.to_owned(), addresses),
+            None => host.failing_targets.remove(id),
+        };
+        before != addresses
     });
 }
 

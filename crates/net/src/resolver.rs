@@ -71,7 +71,25 @@ struct SystemConfig {
     stamps: [Option<FileStamp>; 2],
     settings: ResolvConf,
     hosts: Hosts,
-    cache: Mutex<HashMap<String, (Instant, Vec<IpAddr>)>>,
+    cache: Mutex<HashMap<String, (Instant, Addresses)>>,
+}
+
+/// The result of a lookup.
+#[derive(Debug, Clone)]
+struct Addresses {
+    /// Never empty.
+    listed: Vec<IpAddr>,
+    /// Whether the name may have more, because the query for one address family has failed.
+    is_partial: bool,
+}
+
+impl Addresses {
+    fn complete(listed: Vec<IpAddr>) -> Self {
+        Self {
+            listed,
+            is_partial: false,
+        }
+    }
 }
 
 /// A name that could not be resolved.
@@ -131,28 +149,36 @@ impl Resolver {
     /// # Errors
     /// No name server answers, or the name has no address.
     pub async fn lookup(&self, name: &str) -> Result<Vec<IpAddr>, ResolveError> {
+        Ok(self.addresses(name).await?.listed)
+    }
+
+    async fn addresses(&self, name: &str) -> Result<Addresses, ResolveError> {
         let bare = name
             .strip_prefix('[')
             .and_then(|rest| rest.strip_suffix(']'))
             .unwrap_or(name);
         if let Ok(address) = bare.parse() {
-            return Ok(vec![address]);
+            return Ok(Addresses::complete(vec![address]));
         }
         let system = self.inner.system();
         let known = self
             .static_addresses(name)
             .or_else(|| system.local(name))
+            .map(Addresses::complete)
             .or_else(|| system.cached(name));
         let mut addresses = match known {
             Some(addresses) => addresses,
             None => {
-                let (records, ttl) = search(&system.settings, name, LookupKind::Addresses).await?;
-                let addresses: Vec<IpAddr> = records.iter().filter_map(RData::ip_addr).collect();
-                system.cache_addresses(name, addresses.clone(), ttl);
+                let answer = search(&system.settings, name, LookupKind::Addresses).await?;
+                let addresses = Addresses {
+                    listed: answer.records.iter().filter_map(RData::ip_addr).collect(),
+                    is_partial: answer.is_partial,
+                };
+                system.cache_addresses(name, addresses.clone(), answer.ttl);
                 addresses
             }
         };
-        order::sort(&mut addresses, source_towards);
+        order::sort(&mut addresses.listed, source_towards);
         Ok(addresses)
     }
 
@@ -183,8 +209,9 @@ impl Resolver {
     /// The SRV records of a name, by priority. Never empty.
     async fn targets(&self, name: &str) -> Result<Vec<SRV>, ResolveError> {
         let system = self.inner.system();
-        let (records, _) = search(&system.settings, name, LookupKind::Services).await?;
-        let mut targets: Vec<SRV> = records
+        let answer = search(&system.settings, name, LookupKind::Services).await?;
+        let mut targets: Vec<SRV> = answer
+            .records
             .into_iter()
             .filter_map(|data| match data {
                 RData::SRV(srv) => Some(srv),
@@ -250,13 +277,13 @@ impl SystemConfig {
         None
     }
 
-    fn cached(&self, name: &str) -> Option<Vec<IpAddr>> {
+    fn cached(&self, name: &str) -> Option<Addresses> {
         let cache = host::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())
     }
 
-    fn cache_addresses(&self, name: &str, addresses: Vec<IpAddr>, ttl: Duration) {
+    fn cache_addresses(&self, name: &str, addresses: Addresses, ttl: Duration) {
         let now = Instant::now();
         let mut cache = host::lock(&self.cache);
         if cache.len() >= CACHED_NAMES_MAX {
@@ -276,13 +303,13 @@ enum LookupKind {
     Services,
 }
 
-/// Queries the candidates for `name` in order, until one has records. Returns them, and the time for which they
-/// may be used. Boxed, since each crate that awaits an `async fn` compiles its own copy.
+/// Queries the candidates for `name` in order, until one has records. Boxed, since each crate that awaits an `async fn`
+/// compiles its own copy.
 fn search<'a>(
     settings: &'a ResolvConf,
     name: &'a str,
     lookup: LookupKind,
-) -> BoxFuture<'a, Result<(Vec<RData>, Duration), ResolveError>> {
+) -> BoxFuture<'a, Result<QueryAnswer, ResolveError>> {
     Box::pin(async move {
         let fail = |reason: String, shortage| ResolveError {
             name: name.to_owned(),
@@ -298,9 +325,7 @@ fn search<'a>(
                 LookupKind::Services => query(settings, candidate, RecordType::SRV).await,
             };
             match answer {
-                Ok(answer) if !answer.records.is_empty() => {
-                    return Ok((answer.records, answer.ttl));
-                }
+                Ok(answer) if !answer.records.is_empty() => return Ok(answer),
                 Ok(_) => {}
                 Err(error) if error.is_timeout => return Err(fail(error.reason, error.shortage)),
                 Err(error) => failure = Some((error.reason, error.shortage)),
@@ -335,17 +360,22 @@ async fn merge(
 ) -> Result<QueryAnswer, QueryError> {
     match first {
         Ok(mut answer) if !answer.records.is_empty() => {
-            if let Ok(Ok(second)) = tokio::time::timeout(SECOND_FAMILY_TIMEOUT, second).await
-                && !second.records.is_empty()
-            {
-                answer.records.extend(second.records);
-                answer.ttl = answer.ttl.min(second.ttl);
+            match tokio::time::timeout(SECOND_FAMILY_TIMEOUT, second).await {
+                Ok(Ok(second)) if second.records.is_empty() => {}
+                Ok(Ok(second)) => {
+                    answer.records.extend(second.records);
+                    answer.ttl = answer.ttl.min(second.ttl);
+                }
+                Ok(Err(_)) | Err(_) => answer.is_partial = true,
             }
             Ok(answer)
         }
         Ok(_) => second.await,
         Err(error) => match second.await {
-            Ok(answer) if !answer.records.is_empty() => Ok(answer),
+            Ok(answer) if !answer.records.is_empty() => Ok(QueryAnswer {
+                is_partial: true,
+                ..answer
+            }),
             _ => Err(error),
         },
     }

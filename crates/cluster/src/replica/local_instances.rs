@@ -552,6 +552,7 @@ impl Replica {
             created: own.first_created,
             ..own.service.clone()
         };
+        self.restore_loopback_ports(&mut record);
         if is_held {
             record.traits.set_held();
         }

@@ -22,12 +22,14 @@ mod go_reloads;
 mod holds;
 mod host_drain;
 mod local_instances;
+mod loopback_ports;
 mod name_conflict;
 mod port_claims;
 mod restart_records;
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
+    net::IpAddr,
     ops::Deref,
     sync::Arc,
     time::{Duration, Instant},
@@ -35,8 +37,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{
-    Author, Buckets, Change, FUTURE_STAMP_MAX, Locality, MergeOutcome, Now, Rejected, Service,
-    State, Timestamp, TunnelHost,
+    Author, Buckets, Change, FUTURE_STAMP_MAX, Locality, MergeOutcome, Now, Protocol, Rejected,
+    Service, State, Timestamp, TunnelHost,
 };
 use routes::LocalClaims;
 
@@ -112,6 +114,8 @@ pub struct Replica {
     drains: Drains,
     holds: Vec<Hold>,
     local_claims: LocalClaims,
+    /// See [`catalog::LocalHost::loopback_ports`].
+    loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
     /// Own instances whose records do not show the current states of their claims yet.
     outdated: BTreeSet<InstanceKey>,
     /// Members that never let their claims wait: Go Sidecars and older agents.
@@ -171,6 +175,7 @@ impl Replica {
         Self {
             state,
             local_claims: LocalClaims::new(&hostname, []),
+            loopback_ports: BTreeMap::new(),
             outdated: BTreeSet::new(),
             never_waiting: BTreeSet::new(),
             hostname,

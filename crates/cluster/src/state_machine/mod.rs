@@ -227,6 +227,11 @@ impl Core {
         self.replica.set_host(host);
     }
 
+    /// Takes the [`LocalHost::loopback_ports`]. The records of this host depend on them, so they precede each input.
+    pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Now) {
+        self.replica.set_loopback_ports(host, now);
+    }
+
     /// Takes the changes of the local states to store for the next agent.
     pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
         self.replica.take_changed_claims()
@@ -618,6 +623,7 @@ impl Core {
         self.limit_problems.set(self.limit_problems());
         self.replica.review_holds(now);
         self.replica.review_last(now);
+        self.replica.review_loopback_ports(now);
         self.replica.review_claims(now);
         let effects = std::mem::take(&mut self.replica.effects);
         add(&self.counters.records_broadcast, effects.broadcasts.len());

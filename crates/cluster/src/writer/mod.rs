@@ -248,6 +248,8 @@ impl Registry {
     /// they contain the status of this host's services before the restart of the agent. Likewise the members of
     /// a fetched table precede their records.
     fn take(&mut self, input: Input, inputs: &mut Inputs) {
+        self.core
+            .set_loopback_ports(&inputs.host_rx.borrow(), now());
         if let Input::WriterCommand(WriterCommand::Joined | WriterCommand::Fetched(..)) = input {
             for _ in 0..inputs.gossip_rx.len() {
                 if let Ok(event) = inputs.gossip_rx.try_recv() {

@@ -1,4 +1,7 @@
 //! Decides when a DNS name with several addresses gives up the one in use, and for which. Pure.
+//!
+//! A health check tests only the address in use, so the others have to be tried. If all fail, the name returns to the first one
+//! and stays there between trials: the others may be replicas that never pass.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -7,14 +10,24 @@ use tokio::time::Instant;
 
 /// Time for which an address may accept no connection although a check passes. That check may use another address, or none.
 const CLOSED_MAX: Duration = Duration::from_secs(10);
-/// Time that each further address gets to pass the checks.
-const TRIALS: Backoff = Backoff::new(Duration::from_secs(5), Duration::from_secs(30));
+/// Delays between trials of all other addresses.
+const TRIAL_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
+
+/// Results of the checks of all instances with the name.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Checks {
+    /// One of them is healthy, or not known to fail.
+    Passing,
+    /// All have failed, but not yet at the address in use.
+    Pending,
+    Failed,
+}
 
 /// Facts about the address in use.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Observation {
-    /// Whether all instances with the name fail their checks.
-    pub(super) fails_checks: bool,
+    pub(super) address: IpAddr,
+    pub(super) checks: Checks,
     /// Number of the name's TCP ports.
     pub(super) ports: usize,
     /// Number of those that accept connections.
@@ -26,9 +39,10 @@ pub(super) struct Observation {
 pub(super) struct Outage {
     /// Since when the address in use has accepted no connection.
     closed_since: Option<Instant>,
-    trials: Backoff,
-    /// End of the trial of the address in use.
-    tried_until: Instant,
+    /// The address that is used between trials.
+    first_address: Option<IpAddr>,
+    delays: Backoff,
+    next_trial: Instant,
 }
 
 impl Observation {
@@ -37,7 +51,7 @@ impl Observation {
     }
 
     pub(super) fn is_working(self) -> bool {
-        !self.fails_checks && !self.is_closed()
+        self.checks == Checks::Passing && !self.is_closed()
     }
 }
 
@@ -45,39 +59,48 @@ impl Outage {
     pub(super) fn new(now: Instant) -> Self {
         Self {
             closed_since: None,
-            trials: TRIALS,
-            tried_until: now,
+            first_address: None,
+            delays: TRIAL_DELAYS,
+            next_trial: now,
         }
     }
 
-    /// Returns the address to use from now on, if it is another. `alternatives` come with the number of their open ports.
+    /// Returns the address to use from now on, if it is another. `alternatives` come with the number of their open ports, in the
+    /// order in which they are tried.
     pub(super) fn next_address(
         &mut self,
         current: Observation,
-        alternatives: impl IntoIterator<Item = (IpAddr, usize)>,
+        alternatives: &[(IpAddr, usize)],
         now: Instant,
     ) -> Option<IpAddr> {
         self.closed_since = current
             .is_closed()
             .then(|| self.closed_since.unwrap_or(now));
+        let mut candidates = alternatives.iter().filter_map(|&(address, open_ports)| {
+            let is_closed = Observation {
+                open_ports,
+                ..current
+            }
+            .is_closed();
+            (open_ports >= current.open_ports && !is_closed).then_some(address)
+        });
+        let next = candidates.clone().next()?;
+        let can_return = |first: &IpAddr| candidates.any(|address| address == *first);
+        let first = self.first_address.take().into_iter().find(can_return);
+        self.first_address = first.or(Some(current.address));
+
         let is_due = match self.closed_since {
-            Some(since) => current.fails_checks || now - since >= CLOSED_MAX,
-            None => current.fails_checks && now >= self.tried_until,
+            Some(since) => current.checks == Checks::Failed || now - since >= CLOSED_MAX,
+            None => current.checks == Checks::Failed && (first.is_some() || now >= self.next_trial),
         };
-        let is_no_worse = |open_ports| {
-            open_ports >= current.open_ports
-                && !Observation {
-                    open_ports,
-                    ..current
-                }
-                .is_closed()
-        };
-        let mut alternatives = alternatives.into_iter();
-        let (address, _) =
-            alternatives.find(|(_, open_ports)| is_due && is_no_worse(*open_ports))?;
+        if !is_due {
+            return None;
+        }
         self.closed_since = None;
-        self.tried_until = now + self.trials.next_pause();
-        Some(address)
+        if first == Some(next) {
+            self.next_trial = now + self.delays.next_pause();
+        }
+        Some(next)
     }
 }
 
@@ -85,53 +108,62 @@ impl Outage {
 mod tests {
     use super::*;
 
-    /// Returns the seconds of two minutes at which the address changes, while the facts stay the same.
-    fn switches(
-        fails_checks: bool,
-        ports: usize,
-        open_ports: usize,
-        open_elsewhere: usize,
-    ) -> Vec<u64> {
-        let current = Observation {
-            fails_checks,
-            ports,
-            open_ports,
-        };
-        let (start, other) = (Instant::now(), IpAddr::from([10, 0, 0, 2]));
+    /// Runs three minutes with a server for each number of open ports, of two. A check takes 1 s. Returns the seconds at which the
+    /// address changes, each with the next server.
+    fn switches(checks: Checks, open_ports: &[usize]) -> Vec<(u64, u8)> {
+        let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
+        let servers = u8::try_from(open_ports.len()).unwrap();
         let mut outage = Outage::new(start);
-        Vec::from_iter((0..120).filter(|second| {
-            let now = start + Duration::from_secs(*second);
-            outage
-                .next_address(current, [(other, open_elsewhere)], now)
-                .is_some()
-        }))
+        let (mut server, mut switches) = (0, Vec::new());
+        for second in 0..180 {
+            let is_new = switches.last().is_some_and(|(at, _)| at + 1 == second);
+            let current = Observation {
+                address: address(server),
+                checks: if is_new {
+                    checks.min(Checks::Pending)
+                } else {
+                    checks
+                },
+                ports: 2,
+                open_ports: open_ports[usize::from(server)],
+            };
+            let others = (1..servers).map(|offset| (server + offset) % servers);
+            let others = Vec::from_iter(
+                others.map(|other| (address(other), open_ports[usize::from(other)])),
+            );
+            if let Some(next) =
+                outage.next_address(current, &others, start + Duration::from_secs(second))
+            {
+                server = (0..servers)
+                    .find(|server| address(*server) == next)
+                    .unwrap();
+                switches.push((second, server));
+            }
+        }
+        switches
     }
 
     #[test]
     fn closed_address_is_left_when_its_checks_fail_or_after_ten_seconds() {
-        assert_eq!(switches(true, 1, 0, 1)[0], 0);
-        assert_eq!(switches(false, 1, 0, 1)[0], 10);
+        assert_eq!(switches(Checks::Failed, &[0, 0, 2]), [(0, 2)]);
+        assert_eq!(switches(Checks::Passing, &[0, 2]), [(10, 1)]);
     }
 
     #[test]
-    fn addresses_that_all_fail_their_checks_are_tried_less_and_less_often() {
-        assert_eq!(switches(true, 1, 1, 1), [0, 5, 15, 35, 65, 95]);
-        // Only a check can judge an address with UDP ports.
-        assert_eq!(switches(true, 0, 0, 0), [0, 5, 15, 35, 65, 95]);
+    fn first_address_is_used_between_trials_that_become_rarer() {
+        let trial = |at| [(at, 1), (at + 2, 2), (at + 4, 0)];
+        let expected = [0, 14, 38, 82, 146].map(trial).concat();
+        assert_eq!(switches(Checks::Failed, &[2, 2, 2]), expected);
     }
 
     #[test]
     fn address_stays_if_it_works_or_the_others_have_fewer_open_ports() {
-        for (fails_checks, ports, open_ports, open_elsewhere) in [
-            (false, 2, 1, 2),
-            (false, 0, 0, 0),
-            (true, 1, 0, 0),
-            (true, 2, 2, 1),
+        for (checks, open_ports) in [
+            (Checks::Passing, [1, 2]),
+            (Checks::Failed, [0, 0]),
+            (Checks::Failed, [2, 1]),
         ] {
-            assert_eq!(
-                switches(fails_checks, ports, open_ports, open_elsewhere),
-                [0; 0]
-            );
+            assert_eq!(switches(checks, &open_ports), []);
         }
     }
 }

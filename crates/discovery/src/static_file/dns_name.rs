@@ -10,7 +10,7 @@ use tokio::time::Instant;
 use tracing::info;
 
 use super::{
-    dead_address::{Observation, Outage},
+    dead_address::{Checks, Observation, Outage},
     former_addresses::FormerAddresses,
     own_name::Listening,
     port_tests::{PortKey, PortTests},
@@ -34,15 +34,25 @@ pub(super) struct DnsName {
 }
 
 impl DnsName {
-    /// Takes the address that DNS lists.
-    pub(super) fn resolve_to(&mut self, name: &str, address: IpAddr, now: Instant) {
+    /// Takes the address that was selected from the `listed` ones.
+    pub(super) fn resolve_to(
+        &mut self,
+        name: &str,
+        address: IpAddr,
+        listed: &[IpAddr],
+        now: Instant,
+    ) {
         let Some(old) = self.address.replace(address).filter(|old| *old != address) else {
             return;
         };
+        self.outage = None;
+        // Then the preferred family has become available, which is no failover.
+        if listed.contains(&old) {
+            return;
+        }
         let was_rotating = self.former.is_rotating();
         self.former.replace(old, address);
         self.former.count_change(now);
-        self.outage = None;
         if self.former.is_rotating() && !was_rotating {
             info!(
                 name,
@@ -93,13 +103,13 @@ impl DnsName {
         *own_ports != before
     }
 
-    /// Changes to one of the `alternatives` if the address in use has failed, and returns that. `failing` has the IDs of the
-    /// instances that fail their checks.
+    /// Changes to one of the `alternatives` if the address in use has failed, and returns that. `failing` is
+    /// [`catalog::LocalHost::failing_targets`].
     pub(super) fn leave_dead_address(
         &mut self,
         alternatives: &[IpAddr],
         tests: &PortTests,
-        failing: &BTreeSet<String>,
+        failing: &BTreeMap<String, Vec<IpAddr>>,
         now: Instant,
     ) -> Option<IpAddr> {
         let old = self.address.filter(|_| self.own_ports.is_none())?;
@@ -109,8 +119,14 @@ impl DnsName {
                 .map(|port| tests.is_open(ip, port).map(usize::from));
             results.sum()
         };
+        let checks = self.instances.iter().map(|id| match failing.get(id) {
+            None => Checks::Passing,
+            Some(addresses) if addresses.contains(&old) => Checks::Failed,
+            Some(_) => Checks::Pending,
+        });
         let current = Observation {
-            fails_checks: self.instances.is_subset(failing),
+            address: old,
+            checks: checks.min()?,
             ports: self.tcp_ports().count(),
             open_ports: open_ports(old)?,
         };
@@ -124,7 +140,7 @@ impl DnsName {
                 .filter_map(|ip| Some((*ip, open_ports(*ip)?))),
         );
         let outage = self.outage.get_or_insert_with(|| Outage::new(now));
-        let new = outage.next_address(current, tested, now)?;
+        let new = outage.next_address(current, &tested, now)?;
         self.former.replace(old, new);
         self.address = Some(new);
         Some(new)

@@ -12,7 +12,7 @@ use std::{
     time::Duration,
 };
 
-use catalog::{LocalHost, Port};
+use catalog::{LocalHost, LocalityPolicy, Port};
 use host::task::until;
 use net::{
     interfaces::source_towards,
@@ -143,7 +143,7 @@ impl DnsNames {
             let Some(name) = self.names.get_mut(&text) else {
                 continue;
             };
-            name.resolve_to(&text, address, Instant::now());
+            name.resolve_to(&text, address, self.tracker.listed(&text), Instant::now());
             // With a loopback address to advertise, all hosts are on this machine.
             let is_own =
                 is_own_name(&text, address, &self.hostnames) && !self.advertise_ip.is_loopback();
@@ -220,6 +220,7 @@ impl DnsNames {
             .as_deref()
             .unwrap_or_else(|| service.port_list());
         let (mut ports, mut former) = (written.to_vec(), BTreeSet::new());
+        let mut locality = service.locality;
         for port in &mut ports {
             let named =
                 named_port(port).and_then(|(text, key)| Some((self.names.get(&text)?, key)));
@@ -238,6 +239,10 @@ impl DnsNames {
                 Listening::Advertised | Listening::Both => self.advertise_ip.to_string(),
             };
             former.extend(name.former.abandoned());
+            if name.own_ports.is_some() {
+                // The service may be meant for each host's own clients, like a cache.
+                locality = locality.or(Some(LocalityPolicy::Host));
+            }
         }
         let mut traits = service.traits.clone();
         // Go Sidecar leaves out an instance if only some of its service have traits.
@@ -245,11 +250,12 @@ impl DnsNames {
             let former = former.into_iter().take(FORMER_ADDRESSES_MAX);
             traits.set_former_addresses(&Vec::from_iter(former));
         }
-        if ports == service.port_list() && traits == service.traits {
+        if ports == service.port_list() && traits == service.traits && locality == service.locality
+        {
             return false;
         }
         instance.written_ports = Some(written.to_vec());
-        (service.ports, service.traits) = (Some(ports), traits);
+        (service.ports, service.traits, service.locality) = (Some(ports), traits, locality);
         true
     }
 

@@ -39,7 +39,8 @@ struct Series {
 impl FormerAddresses {
     /// Records that the name has another address in use, for whatever reason.
     pub(super) fn replace(&mut self, old: IpAddr, new: IpAddr) {
-        self.addresses.retain(|address| *address != new);
+        self.addresses
+            .retain(|address| ![old, new].contains(address));
         self.addresses.push(old);
         if self.addresses.len() > ADDRESSES_MAX {
             self.addresses.remove(0);

@@ -33,6 +33,8 @@ pub(super) struct QueryAnswer {
     pub(super) records: Vec<RData>,
     /// Time for which the records may be used.
     pub(super) ttl: Duration,
+    /// Whether the query for the other address family has failed.
+    pub(super) is_partial: bool,
 }
 
 /// No server has answered.
@@ -130,6 +132,7 @@ fn extract_answer(response: Message, name: &Name, kind: RecordType) -> QueryAnsw
     QueryAnswer {
         records,
         ttl: Duration::from_secs(ttl.into()),
+        is_partial: false,
     }
 }
 

@@ -29,6 +29,8 @@ enum Script {
     Zone(BTreeMap<&'static str, Vec<RData>>),
     /// The same; answers by UDP are truncated.
     Large(BTreeMap<&'static str, Vec<RData>>),
+    /// Like `Zone`, but queries for IPv4 addresses fail.
+    FailsForV4(BTreeMap<&'static str, Vec<RData>>),
 }
 
 fn zone(records: &[(&'static str, &[RData])]) -> BTreeMap<&'static str, Vec<RData>> {
@@ -65,7 +67,11 @@ impl Script {
                 response.metadata.truncation = true;
                 return response.to_vec().ok();
             }
-            Self::Zone(zone) | Self::Large(zone) => zone,
+            Self::FailsForV4(_) if question.query_type() == RecordType::A => {
+                response.metadata.response_code = ResponseCode::ServFail;
+                return response.to_vec().ok();
+            }
+            Self::Zone(zone) | Self::Large(zone) | Self::FailsForV4(zone) => zone,
         };
         let mut owner = question.name().clone();
         match zone.get(owner.to_ascii().as_str()) {
@@ -168,6 +174,21 @@ async fn first_answer_is_final_including_a_missing_name() {
     assert_eq!(lookup(&resolver, "db.lab").await, "10.0.0.7");
     let error = lookup(&resolver, "other.lab").await;
     assert_eq!(error, "the name servers have no address for it");
+}
+
+#[tokio::test]
+async fn tracked_name_keeps_its_address_while_only_the_other_family_is_answered() {
+    let other = RData::AAAA(AAAA(Ipv6Addr::LOCALHOST));
+    let server = Script::FailsForV4(zone(&[("db.lab.", &[other])]));
+    let (resolver, _files) = resolver(&[server], "nameserver 127.0.0.1\n").await;
+    assert_eq!(lookup(&resolver, "db.lab").await, "::1");
+
+    let address = IpAddr::from([10, 0, 0, 7]);
+    let mut tracker = NameTracker::new(resolver, Duration::from_secs(60));
+    tracker.insert("db.lab", Some(address));
+    tracker.changed().await;
+    assert!(tracker.addresses().eq([("db.lab".to_owned(), address)]));
+    assert_eq!(tracker.errors().count(), 1);
 }
 
 #[tokio::test]

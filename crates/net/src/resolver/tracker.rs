@@ -13,7 +13,7 @@ use std::{
 use tokio::sync::{Semaphore, mpsc};
 use tokio_util::task::AbortOnDropHandle;
 
-use super::{ResolveError, Resolver};
+use super::{Addresses, ResolveError, Resolver};
 use crate::interfaces::source_towards;
 
 /// Maximum number of concurrent lookups, and of queued results.
@@ -46,7 +46,7 @@ struct TrackedName {
 #[derive(Debug)]
 struct Lookup {
     name: String,
-    result: Result<Vec<IpAddr>, ResolveError>,
+    result: Result<Addresses, ResolveError>,
 }
 
 impl NameTracker {
@@ -98,7 +98,7 @@ impl NameTracker {
         AbortOnDropHandle::new(host::task::spawn(async move {
             while let Ok(slot) = slots.acquire().await {
                 // resolv.conf bounds the lookup. A shorter timeout would never reach its second name server.
-                let result = resolver.lookup(&name).await;
+                let result = resolver.addresses(&name).await;
                 drop(slot);
                 let name = name.clone();
                 if lookups_tx.send(Lookup { name, result }).await.is_err() {
@@ -130,7 +130,15 @@ impl NameTracker {
             };
             let has_route = |address| source_towards(address).is_some();
             let (address, error) = match result {
-                Ok(listed) => {
+                Ok(addresses)
+                    if tracked
+                        .address
+                        .is_some_and(|current| misses_family(&addresses, current)) =>
+                {
+                    let reason = "the name servers answer only for the other address family";
+                    (tracked.address, Some(reason.to_owned()))
+                }
+                Ok(Addresses { listed, .. }) => {
                     let selected = select(&listed, tracked.address, self.family, has_route);
                     tracked.listed = listed;
                     (selected, None)
@@ -148,6 +156,11 @@ impl NameTracker {
     pub fn addresses(&self) -> impl Iterator<Item = (String, IpAddr)> {
         let names = self.names.iter();
         names.filter_map(|(name, tracked)| Some((name.clone(), tracked.address?)))
+    }
+
+    /// The result of the last successful lookup of a name.
+    pub fn listed(&self, name: &str) -> &[IpAddr] {
+        self.names.get(name).map_or(&[], |tracked| &tracked.listed)
     }
 
     /// The other addresses of a name in the same family. They are in ascending order from the current one on, so repeated
@@ -177,6 +190,15 @@ impl NameTracker {
     }
 }
 
+/// Returns whether the query for the family of `address` has failed.
+fn misses_family(addresses: &Addresses, address: IpAddr) -> bool {
+    addresses.is_partial
+        && addresses
+            .listed
+            .iter()
+            .all(|other| other.is_ipv4() != address.is_ipv4())
+}
+
 /// Selects one of the `listed` addresses, which are sorted by reachability.
 fn select(
     listed: &[IpAddr],
@@ -187,7 +209,7 @@ fn select(
     let wants_v4 = family.as_ref().or_else(|| listed.first())?.is_ipv4();
     let rank = |address: &IpAddr| (address.is_ipv4() != wants_v4, Some(*address) != current);
     let best = listed.iter().copied().min_by_key(rank)?;
-    // If the answer for one family is lost, the lookup still succeeds with the other, which this host may be unable to use.
+    // An address of the other family is no replacement if this host cannot use it.
     let kept = current.filter(|current| current.is_ipv4() != best.is_ipv4() && !has_route(best));
     kept.or(Some(best))
 }

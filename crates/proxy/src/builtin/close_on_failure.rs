@@ -10,6 +10,7 @@ use std::{
     pin::Pin,
     sync::{Arc, Mutex},
     task::{Context, Poll},
+    time::Duration,
 };
 
 use routes::Routes;
@@ -18,6 +19,10 @@ use tokio_util::sync::CancellationToken;
 
 use super::upstream::Upstream;
 use crate::lock;
+
+/// Time for an HTTP request to finish at a former address. New requests already go to the new one, and the first changes of a
+/// rotating name should fail none.
+const REQUEST_GRACE: Duration = Duration::from_secs(15);
 
 /// Tells connections when to close.
 #[derive(Debug, Default)]
@@ -68,10 +73,16 @@ impl CloseSignals {
     /// Completes when a relayed connection has to close, even if it is older than the label.
     pub(super) async fn of_connection(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
-        self.of(upstream).await;
+        self.after(upstream, Duration::ZERO).await;
     }
 
-    pub(super) fn of<'a>(&'a self, upstream: &'a Upstream) -> Cut<'a> {
+    /// Completes when an HTTP request has to end.
+    pub(super) fn of_request<'a>(&'a self, upstream: &'a Upstream) -> Cut<'a> {
+        self.after(upstream, REQUEST_GRACE)
+    }
+
+    /// `grace` is the time for which a former address may still be used.
+    fn after<'a>(&'a self, upstream: &'a Upstream, grace: Duration) -> Cut<'a> {
         let Some(token) = upstream.close_key() else {
             return Cut(None);
         };
@@ -80,16 +91,17 @@ impl CloseSignals {
             // Without a signal, the instance has failed since it was selected.
             if let Some(signal) = signal {
                 signal
-                    .run_until_cancelled(self.address_is_left(token, upstream))
+                    .run_until_cancelled(self.address_is_left(token, upstream, grace))
                     .await;
             }
         })))
     }
 
     /// Completes when the instance with this token has left the address of `upstream`.
-    async fn address_is_left(&self, token: u64, upstream: &Upstream) {
+    async fn address_is_left(&self, token: u64, upstream: &Upstream, grace: Duration) {
         // An address that is routed stays: another port of the instance may have left it, or the instance may have returned.
         upstream.retired.cancelled().await;
+        tokio::time::sleep(grace).await;
         let address = (token, upstream.destination.instance().ip());
         let mut former_rx = self.former_tx.subscribe();
         // This borrows the sender, so the channel stays open.

@@ -1,6 +1,7 @@
 //! Names whose address changes or dies.
 
 use std::{
+    io::{ErrorKind, Read as _, Write as _},
     net::TcpStream,
     thread,
     time::{Duration, Instant},
@@ -10,8 +11,8 @@ use blackbox::{AgentBuilder, Answer, Lab, Timing, Traffic, eventually, sidecar};
 use serde_json::{Value, json};
 
 use super::{
-    NameServer, PORT, SERVICE_PORT, announcer, database, pooled_connection, released, server,
-    with_name_server,
+    ECHO_PORT, ECHO_SERVICE_PORT, NameServer, PORT, SERVICE_PORT, announcer, database,
+    pooled_connection, released, server, with_name_server,
 };
 use crate::{
     fixtures::{
@@ -74,6 +75,37 @@ fn failover_and_failback_close_pooled_connections_on_all_hosts() {
     assert_eq!((&drained["ID"], &drained["Status"]), (&id, &json!(4)));
     succeeds(lab.host(0), &format!("undrain {}", id.as_str().unwrap()));
     wait_served(lab.host(1), SERVICE_PORT, "primary");
+}
+
+#[test]
+fn open_request_may_finish_at_the_former_address_but_not_stay() {
+    let lab = Lab::new(&["announcer", "primary", "standby"]);
+    let _servers = [1, 2].map(|host| respond(lab.host(host), PORT, &lab.host(host).name));
+    let primary = lab.host(1).listen(any(ECHO_PORT));
+    let dns = NameServer::start(&lab, &[1]);
+    let _agent = announcer(&lab, &[with(closing_database(), "ProxyMode", "http")]).start();
+    wait_served(lab.host(0), SERVICE_PORT, "primary");
+    let [(mut finishing, mut responding), (mut endless, _silent)] = [(); 2].map(|()| {
+        let mut client = lab.host(0).connect(proxied(ECHO_SERVICE_PORT)).unwrap();
+        client.set_read_timeout(Some(CLOSED)).unwrap();
+        client
+            .write_all(b"GET / HTTP/1.1\r\nHost: db\r\n\r\n")
+            .unwrap();
+        (client, primary.accept().unwrap().0)
+    });
+
+    dns.point_to(&[2]);
+    wait_served(lab.host(0), SERVICE_PORT, "standby");
+    responding
+        .write_all(b"HTTP/1.1 204 No Content\r\n\r\n")
+        .unwrap();
+    let mut status = [0; 12];
+    finishing.read_exact(&mut status).unwrap();
+    assert_eq!(&status, b"HTTP/1.1 204");
+    assert_eq!(
+        endless.read(&mut status).unwrap_err().kind(),
+        ErrorKind::ConnectionReset
+    );
 }
 
 /// Moves a name among three replicas once in each `period`.

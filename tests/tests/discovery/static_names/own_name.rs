@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use blackbox::{AgentBuilder, Answer, Lab, Responder, sidecar};
+use blackbox::{AgentBuilder, Answer, Lab, Responder, Status, sidecar};
 use serde_json::{Value, json};
 
 use super::{
@@ -10,7 +10,7 @@ use super::{
 };
 use crate::{
     fixtures::{
-        agent::v2_document,
+        agent::{document, v2_document},
         check::{equals, wait},
         plane::*,
         source::record,
@@ -78,4 +78,39 @@ fn upgrade_keeps_the_connections_of_local_clients() {
     // Servers such as Redis in protected mode admit only clients from a loopback address.
     let routes = v2_document(&agent, "routes").unwrap();
     contains(routes, &LOOPBACK.to_string()).unwrap();
+}
+
+#[test]
+fn cache_on_each_host_keeps_its_own_clients_through_a_rolling_upgrade() {
+    let lab = Lab::new(&["older", "newer", "client"]);
+    let _servers = [0, 1].map(|host| server(&lab, host));
+    let (released, upgraded) = (
+        released(&lab),
+        with_name_server(&lab, "upgraded", &sidecar()),
+    );
+    // The oldest instance decides on the `Locality`, and is upgraded last.
+    let mut agents = [0, 1].map(|host| {
+        let agent = AgentBuilder::new(&lab, host).services(&[database("own.lab")]);
+        agent.program(&released).start()
+    });
+    let client = AgentBuilder::new(&lab, 2).start();
+    let assert_local = || {
+        for host in &lab.hosts()[..2] {
+            balances(host, SERVICE_PORT, &[&host.name]).unwrap();
+        }
+    };
+    let alive = [("newer", Status::Alive), ("older", Status::Alive)];
+    wait("both are listed", || client.expect_instances("db", &alive));
+
+    replace(&mut agents[1], &upgraded);
+    wait("the new record has arrived", || {
+        let records = document(&agents[0], "/api/services.json")?;
+        contains(records, r#""Locality":"host""#)
+    });
+    assert_local();
+    replace(&mut agents[0], &upgraded);
+    wait("a host without a cache reaches both", || {
+        balances(lab.host(2), SERVICE_PORT, &["older", "newer"])
+    });
+    assert_local();
 }

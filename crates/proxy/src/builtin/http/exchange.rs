@@ -126,7 +126,7 @@ impl Exchange<'_> {
             let failure = loop {
                 let outcome = tokio::select! {
                     biased;
-                    () = attempt.shared.close_signals.of(attempt.upstream()) => None,
+                    () = attempt.shared.close_signals.of_request(attempt.upstream()) => None,
                     outcome = client.attempt(request, self, &attempt) => Some(outcome),
                 };
                 // A part of the response may have been sent, so the client gets a reset.
