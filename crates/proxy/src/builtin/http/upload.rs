@@ -8,7 +8,7 @@ use std::{
     future::poll_fn,
     io,
     pin::{Pin, pin},
-    sync::atomic::{AtomicBool, Ordering::Relaxed},
+    sync::atomic::{AtomicBool, AtomicU64, Ordering::Relaxed},
     task::{Context, Poll},
     time::Duration,
 };
@@ -22,9 +22,11 @@ use super::{
 };
 use crate::builtin::{limits::Limits, tcp::copy::CopyError};
 
-/// An endpoint that closes the connection within this time after its response has no use for the body. One that closes
-/// later has failed while it was reading.
-const DECLINE_WITHIN: Duration = Duration::from_millis(250);
+/// Time after a response in which the buffers of the sockets may take data that the endpoint does not read.
+const BUFFERING_TIME: Duration = Duration::from_millis(250);
+/// An endpoint that takes this much data after that time wants the body, so it has failed if it closes the connection. Servers
+/// that have no use for a body discard less before they close: Go's up to 256 KiB, and the JDK's 64 KiB.
+const READING_BYTES_MIN: u64 = 1 << 20;
 
 /// Pause of an accepted upload after which the log warns. The upload is not discarded, since an endpoint that never reads it
 /// looks like one that is busy.
@@ -118,13 +120,19 @@ impl<'a> Upload<'a> {
         let mut pause = pin!(sleep(pause_max));
         let mut stall = pin!(sleep(STALL_WARNING_AFTER));
         let mut should_warn = accepts(status);
+        let (mut sent_bytes, mut read_bytes) = (progress.sent_bytes(), 0);
         let sending = poll_fn(|cx| {
             self.advance(cx)?;
             if progress.has_ended() {
                 return Poll::Ready(Ok(()));
             }
-            if progress.has_moved.swap(false, Relaxed) {
+            let new_bytes = progress.sent_bytes() - sent_bytes;
+            if new_bytes > 0 {
                 let now = Instant::now();
+                sent_bytes += new_bytes;
+                if now - responded >= BUFFERING_TIME {
+                    read_bytes += new_bytes;
+                }
                 pause.as_mut().reset(now + pause_max);
                 stall.as_mut().reset(now + STALL_WARNING_AFTER);
             }
@@ -139,7 +147,7 @@ impl<'a> Upload<'a> {
         let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
         let is_declined = !accepts(status)
             || progress.may_be_declined.load(Relaxed)
-            || responded.elapsed() < DECLINE_WITHIN;
+            || (progress.has_ended() && read_bytes < READING_BYTES_MIN);
         if progress.is_whole() {
             UploadEnd::Whole
         } else if has_client_failed {
@@ -164,15 +172,14 @@ impl<'a> Upload<'a> {
     }
 }
 
-/// Progress of an upload. One task uses it; the flags are atomic so that the task can change its thread.
+/// Progress of an upload. One task uses it; the fields are atomic so that the task can change its thread.
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Whether a body, or the rest of one, follows the head.
     pub(super) has_body: bool,
     has_ended: AtomicBool,
     is_whole: AtomicBool,
-    /// Whether data was sent since [`Upload::finish`] last checked.
-    has_moved: AtomicBool,
+    sent_bytes: AtomicU64,
     /// Whether the endpoint has announced that it may not read all of the body.
     may_be_declined: AtomicBool,
     /// Whether the end of the client's half of the connection was forwarded to the endpoint.
@@ -187,7 +194,7 @@ impl Progress {
             has_body,
             has_ended: AtomicBool::new(!has_body),
             is_whole: AtomicBool::new(!has_body),
-            has_moved: AtomicBool::new(false),
+            sent_bytes: AtomicU64::new(0),
             may_be_declined: AtomicBool::new(false),
             is_half_closed: AtomicBool::new(false),
             has_given_up: AtomicBool::new(false),
@@ -195,8 +202,13 @@ impl Progress {
     }
 
     /// Records that a part of the body was sent.
-    pub(super) fn record_data(&self) {
-        self.has_moved.store(true, Relaxed);
+    pub(super) fn record_data(&self, bytes: usize) {
+        self.sent_bytes.fetch_add(bytes as u64, Relaxed);
+    }
+
+    /// Returns how much of the body was sent after the head, and after the part that came with that.
+    pub(super) fn sent_bytes(&self) -> u64 {
+        self.sent_bytes.load(Relaxed)
     }
 
     /// Records that the endpoint will close the connection or the stream, and so may not read all of the body.

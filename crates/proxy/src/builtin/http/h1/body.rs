@@ -109,7 +109,7 @@ impl BodyRelay {
         Poll::Ready(self.advance(from.buffer, out).map_err(io::Error::other))
     }
 
-    /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent` after each part.
+    /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent` with the length of each part.
     ///
     /// # Errors
     /// When it breaks off.
@@ -118,11 +118,11 @@ impl BodyRelay {
         from: &mut Reader<'_>,
         to: &Writer<'_>,
         out: &mut Vec<u8>,
-        on_sent: impl Fn(),
+        on_sent: impl Fn(usize),
     ) -> Result<(), CopyError> {
         loop {
             to.write(out).await.map_err(CopyError::To)?;
-            on_sent();
+            on_sent(out.len());
             out.clear();
             if self.is_over() {
                 return Ok(());
@@ -135,7 +135,7 @@ impl BodyRelay {
             let moved = |count: usize| {
                 from.counter.fetch_add(count as u64, Relaxed);
                 to.counter.fetch_add(count as u64, Relaxed);
-                on_sent();
+                on_sent(count);
             };
             from.half.acknowledge();
             let mut left = most;

@@ -176,7 +176,7 @@ async fn send_body(
         }
         let written = body::relay(body, to.write(&out)).await;
         written.map_err(CopyError::To)?;
-        progress.record_data();
+        progress.record_data(out.len());
     }
     Ok(())
 }

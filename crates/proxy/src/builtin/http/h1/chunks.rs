@@ -203,11 +203,16 @@ impl ChunkedDecoder {
                 if self.trailers.len() > TRAILERS_MAX {
                     return Err(ChunkError::Trailers);
                 }
-                if self.trailers == b"\r\n" || self.trailers.ends_with(b"\r\n\r\n") {
-                    self.end(form, out)?;
-                    ChunkState::Over
-                } else {
-                    ChunkState::Trailers
+                match self.trailers[..] {
+                    [b'\r', b'\n'] | [.., b'\r', b'\n', b'\r', b'\n'] => {
+                        self.end(form, out)?;
+                        ChunkState::Over
+                    }
+                    // An end with a bare LF. Its sender has finished, so waiting for another would never end.
+                    [b'\n'] | [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n'] => {
+                        return Err(ChunkError::Trailers);
+                    }
+                    _ => ChunkState::Trailers,
                 }
             }
             // These states consume no single bytes.

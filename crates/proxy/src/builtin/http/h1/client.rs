@@ -193,6 +193,8 @@ impl<'a> ClientSide for H1Client<'a> {
         progress: &Progress,
         out: &mut Vec<u8>,
     ) -> Parsed<Option<Response>> {
+        // A client that has begun its body no longer waits.
+        self.head.expects_continue &= progress.sent_bytes() == 0;
         let reuse = if !progress.has_ended() {
             // Even while the proxy asks its clients to leave, since that would end the upload. A later response does it.
             Reuse::AfterUpload
@@ -274,7 +276,7 @@ impl H1Client<'_> {
         }
         if !body.is_over() || !progress.is_whole() {
             let mut download =
-                Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, || ()));
+                Box::pin(body.relay(&mut endpoint.from, &self.to, endpoint.out, drop));
             let relayed = upload.beside(download.as_mut()).await;
             drop(download);
             if let Err(error) = relayed {
@@ -374,7 +376,7 @@ impl RequestRest<'_> {
     ) -> Result<(), AttemptError> {
         let sending = async {
             let mut out = WriteBuffer::new();
-            let on_sent = || progress.record_data();
+            let on_sent = |bytes| progress.record_data(bytes);
             progress.end(self.body.relay(&mut self.from, to, &mut out, on_sent).await)?;
             drop(out);
             if progress.is_whole() {

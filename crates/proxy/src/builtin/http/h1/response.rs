@@ -234,11 +234,13 @@ pub(super) fn read(
         };
         let is_reused = match reuse {
             Reuse::Possible => true,
+            // Without `100 Continue`, the next bytes may be the body or the next request.
+            Reuse::AfterUpload if request.expects_continue => false,
             // Clients such as curl stop their upload when a response closes the connection. That suits a rejection,
             // unless it is a step of a login that is bound to the connection.
             Reuse::AfterUpload => {
-                let is_login = request.authenticates_connection && !request.expects_continue;
-                head.keep_alive.is_some() && (accepts(head.status) || is_login)
+                head.keep_alive.is_some()
+                    && (accepts(head.status) || request.authenticates_connection)
             }
             Reuse::Never => false,
         };

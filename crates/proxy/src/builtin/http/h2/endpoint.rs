@@ -17,7 +17,7 @@ use super::{
         retry::{Attempt, AttemptError},
         upload::{Progress, Upload},
     },
-    body::{self, BodySource as _, H2Body},
+    body::{self, BodyPart, BodySource as _, H2Body},
     client::{H2Client, H2Request},
     grpc,
 };
@@ -40,7 +40,12 @@ pub(super) async fn forward(
     let sent = ready.and_then(|()| link.sender.send_request(head, !progress.has_body));
     let (response, mut to) = sent.map_err(|_| AttemptError::Stale)?;
     let sending = pin!(async {
-        let sent = body::send(&mut request.body, &mut to, |_| progress.record_data()).await;
+        let on_part = |part: &BodyPart| {
+            if let BodyPart::Data { bytes, .. } = part {
+                progress.record_data(bytes.len());
+            }
+        };
+        let sent = body::send(&mut request.body, &mut to, on_part).await;
         if sent.is_err() {
             // An endpoint that needs no more of the body says so with this code (RFC 9113, 8.1).
             let reset = poll_fn(|cx| Poll::Ready(to.poll_reset(cx))).await;

@@ -18,6 +18,8 @@ const CLOSES: &str = "connection: close\r\n";
 const KEEPS: &str = "connection: keep-alive\r\n";
 /// Length of a body that no test sends to its end.
 const ENDLESS: usize = 1 << 40;
+/// An endpoint that reads this many bytes wants the body.
+const WANTED: usize = 2 << 20;
 
 /// Sends the beginning of a request, and responds to it. Returns client and endpoint, and the head at the client.
 async fn respond_early(
@@ -50,10 +52,8 @@ async fn reset_of(upload: &mut SendStream<Bytes>) -> Reason {
 async fn accepted_upload_continues_and_keeps_only_the_connection_of_the_client() {
     let mut pair = Rig::scripted(quick()).await;
     let chunked = "PUT / HTTP/1.1\r\nHost: w\r\nTransfer-Encoding: chunked\r\n\r\n";
-    let expecting = post(6, "").replace("Host", "Expect: 100-continue\r\nHost");
     for (request, parts) in [
         (&*post(6, ""), ["abc", "def"]),
-        (&expecting, ["abc", "def"]),
         (chunked, ["3\r\nabc\r\n", "0\r\n\r\n"]),
     ] {
         let (mut client, mut endpoint, head) = respond_early(&mut pair, request, ACCEPTED).await;
@@ -65,6 +65,21 @@ async fn accepted_upload_continues_and_keeps_only_the_connection_of_the_client()
         send(&mut client, GET).await;
         respond(&mut pair.1.request().await, &mut client).await;
     }
+}
+
+#[tokio::test]
+async fn client_that_awaits_continue_keeps_its_connection_only_once_it_has_begun_the_body() {
+    let mut pair = Rig::scripted(quick()).await;
+    let request = post(6, "").replace("Host", "Expect: 100-continue\r\nHost");
+    let (mut client, mut endpoint, head) = respond_early(&mut pair, &request, ACCEPTED).await;
+    assert_contains(&head, CLOSES);
+    pass(&mut client, &mut endpoint, "abcdef").await;
+
+    let (mut client, mut endpoint) = (pair.0.send(&request).await, pair.1.request().await);
+    pass(&mut client, &mut endpoint, "abc").await;
+    send(&mut endpoint, ACCEPTED).await;
+    assert_contains(&read_head(&mut client).await, KEEPS);
+    pass(&mut client, &mut endpoint, "def").await;
 }
 
 #[tokio::test]
@@ -119,8 +134,13 @@ async fn body_after_a_rejection_is_forwarded_only_if_the_endpoint_has_asked_for_
 #[tokio::test]
 async fn endpoint_that_fails_during_an_accepted_upload_resets_the_client() {
     let mut pair = Rig::scripted(quick()).await;
-    let (mut client, endpoint, _) = respond_early(&mut pair, &post(ENDLESS, ""), ACCEPTED).await;
+    let (mut client, mut endpoint, _) =
+        respond_early(&mut pair, &post(ENDLESS, ""), ACCEPTED).await;
     skip(1).await;
+    let (data, mut received) = (pattern(WANTED), vec![0; WANTED]);
+    let passing =
+        async { tokio::try_join!(client.write_all(&data), endpoint.read_exact(&mut received)) };
+    succeed("a part of the body", passing).await;
     tcp::connection::reset(endpoint);
     send(&mut client, "x").await;
     assert_eq!(read_to_end(&mut client).await, RESET);
@@ -153,13 +173,11 @@ async fn declined_upload_is_discarded_and_the_next_request_is_served() {
     let data = GET.repeat(20_000);
     let chunked = "PUT / HTTP/1.1\r\nHost: w\r\nTransfer-Encoding: chunked\r\n\r\n";
     let chunks = format!("{:x}\r\n{data}\r\n0\r\n\r\n", data.len());
-    // The endpoint closes with its response, however busy this machine is. A blocking task keeps a paused clock from advancing.
-    let (_running, end) = std::sync::mpsc::channel::<()>();
-    tokio::task::spawn_blocking(move || end.recv_timeout(Duration::from_secs(60)));
-    pause();
     for (request, body) in [(&*post(data.len(), ""), &data), (chunked, &chunks)] {
         let (mut client, endpoint, head) = respond_early(&mut pair, request, ACCEPTED).await;
         assert_contains(&head, KEEPS);
+        // A server may close long after its response.
+        skip(1).await;
         tcp::connection::reset(endpoint);
         send(
             &mut client,
@@ -248,6 +266,16 @@ async fn http2_client_learns_whether_the_endpoint_has_declined_or_lost_its_uploa
         call.accept(true);
         let _response = body_of(response).await;
         skip(1).await;
+        body.send_data(pattern(WANTED).into(), false).unwrap();
+        let (request, mut left) = (call.request.body_mut(), WANTED);
+        while left > 0 {
+            let data = soon("a part of the body", request.data())
+                .await
+                .unwrap()
+                .unwrap();
+            request.flow_control().release_capacity(data.len()).unwrap();
+            left -= data.len();
+        }
         call.respond.send_reset(reason);
         assert_eq!(reset_of(&mut body).await, reason);
     }
