@@ -1,9 +1,11 @@
 //! `sidecar wait`: when it returns, the data plane of every host has the routes, whatever it is. And `sidecar history`, which
 //! every host can show for all.
 
-use std::net::Ipv4Addr;
+use std::{net::Ipv4Addr, thread};
 
-use blackbox::{Agent, AgentBuilder, Answer, Bootstrap, Envoy, Haproxy, Lab, Responder, Route};
+use blackbox::{
+    API_PORT, Agent, AgentBuilder, Answer, Bootstrap, Envoy, Haproxy, Lab, Responder, Route,
+};
 use rustix::process::Signal;
 use serde_json::json;
 
@@ -143,4 +145,18 @@ fn wait_and_history_show_failures_of_other_hosts() {
     agents[1].kill();
     agents[0].restart();
     run_until(host, "history web", 0, &events[..2]);
+}
+
+#[test]
+fn wait_may_begin_before_the_agent_listens() {
+    let lab = Lab::new(&["solo"]);
+    let agent = AgentBuilder::new(&lab, 0).services(&[service("web", FIRST_PORT)]);
+    thread::scope(|scope| {
+        // This listener shows that the command has made its first attempt.
+        let listener = lab.host(0).listen((Ipv4Addr::LOCALHOST, API_PORT).into());
+        let waiting = scope.spawn(|| run(lab.host(0), "wait web"));
+        drop((listener.accept().unwrap(), listener));
+        let _agent = agent.start();
+        waiting.join().unwrap().prints(0, &["routed by solo"]);
+    });
 }

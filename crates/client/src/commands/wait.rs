@@ -17,6 +17,7 @@ use crate::{
         address::Connection,
         agent::Agent,
         queries::Goal,
+        retry::Retry,
         subject::{ONLY_LOCAL_NAMES, Subject},
     },
     terminal::{
@@ -29,6 +30,11 @@ use crate::{
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Pause between two searches for a container that does not exist yet.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
+/// The wait for an agent that has just been started, as by the previous line of a script.
+const AGENT_START: Retry = Retry {
+    within: Duration::from_secs(5),
+    interval: Duration::from_millis(100),
+};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -57,6 +63,7 @@ pub struct Options {
 
 pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, Error> {
     let agent = Agent::of(&options.connection)?;
+    await_agent(&agent, options.timeout).await?;
     let subject = Subject::of(&agent, &options.subject).await;
     let until = Instant::now() + options.timeout;
     let removed = subject.removed().filter(|_| options.gone);
@@ -90,6 +97,21 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         WaitOutcome::Unhealthy => Exit::Unhealthy,
         _ => Exit::No,
     })
+}
+
+/// Returns once the agent responds in any way.
+async fn await_agent(agent: &Agent, timeout: Duration) -> Result<(), Error> {
+    let within = AGENT_START.within.min(timeout);
+    let reach = async || match agent.overview().await {
+        Err(error) if error.exit == Exit::Unreachable => Err(error),
+        _ => Ok(()),
+    };
+    Retry {
+        within,
+        ..AGENT_START
+    }
+    .run(reach, |_| true)
+    .await
 }
 
 /// Names the services of projects that the user may mean. The wait is for the exact name, whose service may be about to start.
