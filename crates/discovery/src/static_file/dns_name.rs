@@ -34,6 +34,14 @@ pub(super) struct DnsName {
 }
 
 impl DnsName {
+    /// Creates a name whose last address is known.
+    pub(super) fn at(address: IpAddr) -> Self {
+        Self {
+            address: Some(address),
+            ..Self::default()
+        }
+    }
+
     /// Takes the address that was selected from the `listed` ones.
     pub(super) fn resolve_to(
         &mut self,

@@ -63,12 +63,15 @@ impl DnsNames {
         // Other hosts connect to the address too, and are known to have the family of the advertised one.
         let mut tracker =
             NameTracker::new(resolver, INTERVAL).preferring_family_of(config.advertise_ip);
+        // These are the previous agent's, so a failover between the two agents counts as one.
+        let mut names = BTreeMap::new();
         for (name, address) in &host_tx.borrow().static_addresses {
             tracker.insert(name, Some(*address));
+            names.insert(name.clone(), DnsName::at(*address));
         }
         Self {
             tracker,
-            names: BTreeMap::new(),
+            names,
             closing_services: BTreeSet::new(),
             hostnames: [config.hostname.clone(), host::hostname()],
             advertise_ip: config.advertise_ip,
@@ -81,8 +84,6 @@ impl DnsNames {
     /// Follows the names of `instances` from now on, and waits for the addresses of new ones, at most for `timeout`.
     pub async fn follow(&mut self, instances: &[Instance], timeout: Duration) {
         self.set_instances(instances);
-        // The previous agent's addresses come first, so that a failover between two agents counts as one.
-        self.take_addresses();
         self.tracker.settle(timeout).await;
         self.take_addresses();
         // A port of the host's own name is never announced at the wrong address first. These tests are local, and so quick.

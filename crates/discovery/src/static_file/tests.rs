@@ -623,3 +623,22 @@ async fn routed_name_has_its_stored_address_until_the_first_answer() {
     assert_eq!(instance.as_written().as_ref(), written.first());
     assert_eq!(instance.container_names()[0], "DB.localhost:1");
 }
+
+#[tokio::test]
+async fn address_of_the_previous_agent_is_a_former_one_even_if_dns_answers_before_the_file_is_read()
+{
+    let mut written = parsed(
+        &json!([{"Service": {"Name": "db", "OnUnhealthy": "close", "Ports": [
+            {"Port": 1, "ServicePort": 2, "IP": "db.localhost"},
+        ]}}]),
+    );
+    let previous = IpAddr::from([10, 0, 0, 7]);
+    let mut names = dns_names(LocalHost {
+        static_addresses: [("db.localhost".to_owned(), previous)].into(),
+        ..LocalHost::default()
+    });
+    names.changed().await;
+    names.follow(&written, FIRST_LOOKUP_TIMEOUT).await;
+    names.apply(&mut written[0]);
+    assert!(written[0].service.traits.former_addresses().eq([previous]));
+}
