@@ -145,19 +145,26 @@ impl<'a> Upload<'a> {
             pause.as_mut().poll(cx).map(Ok)
         });
         let has_client_failed = matches!(sending.await, Err(AttemptError::Final(_)));
-        let is_declined = !accepts(status)
-            || progress.may_be_declined.load(Relaxed)
-            || (progress.has_ended() && read_bytes < READING_BYTES_MIN);
         if progress.is_whole() {
-            UploadEnd::Whole
-        } else if has_client_failed {
-            UploadEnd::Abandoned
-        } else if !is_declined {
-            UploadEnd::Lost
-        } else if progress.has_ended() {
-            UploadEnd::Declined
-        } else {
-            UploadEnd::Abandoned
+            return UploadEnd::Whole;
+        }
+        if has_client_failed {
+            return UploadEnd::Abandoned;
+        }
+        let may_be_wanted = accepts(status) && !progress.may_be_declined.load(Relaxed);
+        match (may_be_wanted, progress.has_ended()) {
+            (false, false) => UploadEnd::Abandoned,
+            (false, true) => UploadEnd::Declined,
+            (true, false) => UploadEnd::Lost,
+            (true, true) => {
+                attempt
+                    .port
+                    .log_incomplete_upload(attempt.selected.destination());
+                match read_bytes < READING_BYTES_MIN {
+                    true => UploadEnd::Declined,
+                    false => UploadEnd::Lost,
+                }
+            }
         }
     }
 

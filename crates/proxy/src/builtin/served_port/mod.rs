@@ -51,6 +51,8 @@ pub(super) struct ServedPort {
     rejected_responses: Mutex<RepeatedFailure>,
     /// Accepted uploads that make no progress, for the log.
     stalled_uploads: Mutex<RepeatedFailure>,
+    /// The same for those that their endpoint has ended.
+    incomplete_uploads: Mutex<RepeatedFailure>,
 }
 
 #[derive(Debug, Default)]
@@ -78,6 +80,7 @@ impl ServedPort {
             is_closed: AtomicBool::new(false),
             rejected_responses: Mutex::default(),
             stalled_uploads: Mutex::default(),
+            incomplete_uploads: Mutex::default(),
         }
     }
 
@@ -113,6 +116,16 @@ impl ServedPort {
                 service = self.service(), port = self.address.port(), %endpoint,
                 remedy = "an instance that does not read the request body has to close the connection after its response",
                 "an upload has stalled after a successful response, so its client may be blocked"
+            );
+        }
+    }
+
+    /// Logs that `endpoint` has closed the connection during an upload that it had accepted.
+    pub(super) fn log_incomplete_upload(&self, endpoint: Destination) {
+        if lock(&self.incomplete_uploads).begins(Instant::now()) {
+            tracing::warn!(
+                service = self.service(), port = self.address.port(), %endpoint,
+                "an instance has accepted an upload but closed the connection before its end; the client may have seen a success"
             );
         }
     }
