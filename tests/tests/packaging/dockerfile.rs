@@ -1,12 +1,18 @@
 //! The `Dockerfile` at the root, and the set-ups that need nothing but Docker. Its base image has the binary under test in place
 //! of a compiler.
 
-use std::path::{Path, PathBuf};
+use std::{
+    path::{Path, PathBuf},
+    time::Duration,
+};
 
-use blackbox::{Engine, IMAGE, Lab, Page, Request, Traffic, project, require, sidecar, stripped};
+use blackbox::{Engine, IMAGE, Lab, Page, Request, project, require, sidecar, stripped};
 
 use super::site::{Site, localhost};
-use crate::{commands::demo::await_samples, fixtures::source::assert_parts};
+use crate::{
+    commands::demo::await_samples,
+    fixtures::{plane::while_probing, source::assert_parts},
+};
 
 /// The programs that the Dockerfile and `packaging/pack image` run.
 const TOOLS: &str =
@@ -107,15 +113,16 @@ fn playground_builds_its_image_and_follows_failed_checks_and_restarts() {
         await_samples(site.host, service_ports, &all);
     }
     // The clients of the first host notice neither the restart of another agent nor a failed check.
-    let traffic = Traffic::start(lab.host(0), service_ports[0], 50);
-    compose("restart host2");
-    await_samples(site.host, service_ports, &all);
-    let fail = Request::post("/health?status=500");
-    let response = site.host.request(localhost(8082), &fail);
-    response.expect("the sample responds");
-    await_samples(site.host, service_ports, &["host1", "host3"]);
-    let report = traffic.stop();
-    assert_eq!(report.failed, 0, "{:#?}", report.failures);
+    let client = site.host;
+    let request = || assert_eq!(client.get(service_ports[0], "/").unwrap().status, 200);
+    while_probing(Duration::from_millis(20), request, || {
+        compose("restart host2");
+        await_samples(site.host, service_ports, &all);
+        let fail = Request::post("/health?status=500");
+        let response = site.host.request(localhost(8082), &fail);
+        response.expect("the sample responds");
+        await_samples(site.host, service_ports, &["host1", "host3"]);
+    });
 
     compose("down");
     for port in service_ports {
