@@ -9,14 +9,14 @@ use blackbox::{
 use rustix::process::Signal;
 
 use super::{HOSTS, addresses, expected_addresses};
-use crate::fixtures::check::{Check, SETTLED, ensure, equals};
+use crate::fixtures::check::{Check, SETTLED, ensure};
 
 /// Service port of the README's service.
 const HELLO: u16 = 9500;
 /// Service port of a second service, which runs beside it.
 const OTHER: u16 = 9501;
 /// Image in the README's commands.
-const WHOAMI: &str = "traefik/whoami";
+const NGINX: &str = "nginx";
 /// Requests per check of the balance.
 const REQUESTS: usize = 12;
 /// Request rate on each host. All profiles share the machine.
@@ -79,7 +79,7 @@ impl<'lab> Cluster<'lab> {
                 r#"CMD ["/lab-backend", "0.0.0.0:80", "{}"]"#,
                 hello(HOSTS[number])
             );
-            engine.import(image(lab), WHOAMI, &["EXPOSE 80", &command]);
+            engine.import(image(lab), NGINX, &["EXPOSE 80", &command]);
             run_beside(engine, HOSTS[number], profile);
             assert_eq!(
                 addresses(lab.host(number)),
@@ -93,16 +93,13 @@ impl<'lab> Cluster<'lab> {
         }
     }
 
-    /// Runs the commands of "Join two hosts" and "Labels and a static file" as printed.
+    /// Runs the commands of "A second host" as printed, and the last ones of "One host" on both hosts.
     fn follow_readme(&mut self) {
         let page = Page::read("README.md");
-        let parts =
-            ["## Join two hosts", "## Labels and a static file"].map(|part| page.part(part));
+        let parts = ["## One host", "## A second host"].map(|part| page.part(part));
         let scripts: Vec<String> = parts.iter().flatten().filter_map(Block::script).collect();
-        let [invite, join, container, name, requests] = &scripts[..] else {
-            panic!(
-                "expected five blocks (invite, join, container, name, requests), got {scripts:?}"
-            );
+        let [.., container, invite, join, name] = &scripts[..] else {
+            panic!("expected the blocks container, invite, join and name, got {scripts:?}");
         };
         for host in 0..HOSTS.len() {
             self.reader.starts(host, "sidecar");
@@ -110,28 +107,25 @@ impl<'lab> Cluster<'lab> {
                 self.reader.types(host, "sidecar members", 0)
             });
         }
-        let output = self.types(0, &format!("{} 2>&1", invite.trim_end()));
+        let output = self.types(0, &format!("exec 2>&1\n{invite}"));
         // On a host with several networks, the command says how to select another one.
         if let Some(other) = output.split('`').find(|part| part.contains("--via")) {
             self.types(0, other);
         }
-        let joined = self.types(1, &format!("{} 2>&1", join.trim_end()));
+        let joined = self.types(1, &format!("exec 2>&1\n{join}"));
         assert!(!joined.contains("warning"), "{joined}");
         for host in 0..HOSTS.len() {
-            self.types(host, container);
-            self.types(host, name);
+            for script in [container, name] {
+                let output = self.types(host, script);
+                assert!(
+                    HOSTS.iter().any(|name| output.contains(&hello(name))),
+                    "{output}"
+                );
+            }
         }
         eventually("both services are balanced on both hosts", SETTLED, || {
             self.check_balance()
         });
-        for host in 0..HOSTS.len() {
-            eventually("each container gets one request", SETTLED, || {
-                let output = self.reader.types(host, requests, 0)?;
-                let mut lines = Vec::from_iter(output.lines());
-                lines.sort_unstable();
-                equals(lines, HOSTS.map(hello))
-            });
-        }
     }
 
     fn types(&self, host: usize, script: &str) -> String {
@@ -256,7 +250,7 @@ fn image(lab: &Lab) -> &'static Image {
 fn run_beside(engine: &Engine, host: &str, profile: Profile) {
     let run = |options: &[&str], response: &str| {
         let command = ["/lab-backend", "0.0.0.0:80", response];
-        engine.docker(&[&["run", "-d"], options, &[WHOAMI], &command].concat());
+        engine.docker(&[&["run", "-d"], options, &[NGINX], &command].concat());
     };
     let mut options = vec!["--name", "other"];
     let labels = [
