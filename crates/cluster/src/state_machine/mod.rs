@@ -7,6 +7,7 @@
 
 mod cluster_time;
 mod departed;
+mod inquiries;
 mod instance_limit;
 mod receive;
 pub mod step_timings;
@@ -27,7 +28,7 @@ use catalog::{
 };
 use memberlist::{Event, Member, NodeState, Priority};
 use problem::{Problem, Reporter};
-use rand::{RngExt as _, SeedableRng};
+use rand::SeedableRng;
 use rand_pcg::Pcg64Mcg;
 use routes::LocalClaimState;
 use tracing::{debug, info, warn};
@@ -40,11 +41,8 @@ use crate::{
     member_meta::{Feature, Kind, MemberMeta},
     readiness::ReturningPeers,
     replica::{Commanded, HoldOrder, RecordBroadcast, Replica, TooManyHolds},
-    route_ack::{
-        AckOutput, Applied, Expected, Peers, RouteAcks, RoutedState, StoredRecord, Subject,
-    },
+    route_ack::{Applied, RouteAcks},
     sync::{
-        anti_entropy,
         initial_sync::InitialSync,
         new_member_sync::NewMemberSync,
         short_status_message::{EarlyUpdates, StatusUpdate},
@@ -342,100 +340,6 @@ impl Core {
         let outcome = self.replica.order_hold(service, order, now);
         self.apply_effects(now);
         outcome
-    }
-
-    /// Starts to ask all agents for confirmations. The result is an [`Action::Applied`] with the returned number, after
-    /// `within` at the latest.
-    ///
-    /// No confirmation reaches a host that `is_detached`, so it asks only itself. The exception is a wait for its own instances,
-    /// also after an undrain, which has to fail: a deploy would go on to stop those that the cluster uses.
-    pub fn inquire(
-        &mut self,
-        subject: Subject,
-        within: Duration,
-        is_detached: bool,
-        own: Now,
-    ) -> u64 {
-        let now = self.time(own);
-        let number = self.rng.random();
-        let supports = |name: &str| self.supporters.contains(name);
-        let snapshot = self.replica.snapshot();
-        let peers = if is_detached && !subject.needs_routes_here(snapshot) {
-            Peers::default()
-        } else {
-            Peers::all(snapshot, &subject, supports)
-        };
-        self.route_acks.inquire(
-            number,
-            subject,
-            within,
-            &snapshot.hostname,
-            peers,
-            now.monotonic,
-        );
-        self.send_acks(now);
-        number
-    }
-
-    /// Ends an inquiry whose result nobody awaits any more.
-    pub fn cancel_inquiry(&mut self, number: u64) {
-        self.route_acks.cancel(number);
-    }
-
-    /// Reports the routes that the data plane has applied.
-    pub fn routed(&mut self, routed: RoutedState, own: Now) {
-        let now = self.time(own);
-        self.route_acks.routed(routed);
-        self.send_acks(now);
-    }
-
-    /// Sends due requests and confirmations about records and routes.
-    fn send_acks(&mut self, now: Now) {
-        let replica = &self.replica;
-        let settled = |id: &str| Some(Expected::of(replica.settled_record(id)?, None));
-        let routed = self.route_acks.routed_state().clone();
-        let lookup = |(host, id): &(String, String)| {
-            let record = replica.record(host, id)?;
-            Some(StoredRecord {
-                stamp: record.updated,
-                is_alive: replica.snapshot().service(host, id)?.is_alive(),
-                is_left_out: routed.leaves_out(record),
-                has_ports: routed.serves_ports(record),
-            })
-        };
-        let outputs = self
-            .route_acks
-            .poll(replica.snapshot(), settled, lookup, now.monotonic);
-        for output in outputs {
-            let head = anti_entropy::MessageHeader::of(self.replica.snapshot(), self.own_clock);
-            let (to, message) = match output {
-                AckOutput::Request {
-                    to,
-                    number,
-                    subject,
-                } => {
-                    let (is_routed, records) = match &subject {
-                        Subject::Routing(routing) => (Some(routing.is_routed), &*routing.records),
-                        Subject::OwnRecord(id) => match self.replica.settled_record(id) {
-                            Some(record) => (None, std::slice::from_ref(record)),
-                            None => continue,
-                        },
-                    };
-                    (
-                        to,
-                        anti_entropy::confirm_request(number, is_routed, records),
-                    )
-                }
-                AckOutput::Confirm { to, number } => {
-                    (to, anti_entropy::Message::Confirmed { number })
-                }
-                AckOutput::Done { number, applied } => {
-                    self.actions.push(Action::Applied { number, applied });
-                    continue;
-                }
-            };
-            self.send(&to, vec![message.encode(&head)]);
-        }
     }
 
     /// Reports that the first join was tried. Later calls have no effect.

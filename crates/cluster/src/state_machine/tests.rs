@@ -5,8 +5,8 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::{
-    route_ack::Routing,
-    sync::anti_entropy::TableComparison,
+    route_ack::{Routing, Subject},
+    sync::anti_entropy::{self, TableComparison},
     test_cluster::{Lab, Sleep, address, agent, checked, member, now, service},
 };
 
