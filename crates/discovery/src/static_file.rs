@@ -24,7 +24,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use catalog::{AddressChange, HOST_PORTS_MAX, Port, Service, Timestamp};
+use catalog::{HOST_PORTS_MAX, Port, Service, Timestamp};
 use problem::{Problem, Reporter, shell_word};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -385,9 +385,7 @@ impl StaticFileWatcher {
             }
             let mut changed = Vec::new();
             for instance in self.announced.values_mut() {
-                let before = instance.service.clone();
                 if self.names.apply(instance) {
-                    log_new_addresses(&before, &instance.service);
                     changed.push(instance.clone());
                 }
             }
@@ -407,7 +405,6 @@ impl StaticFileWatcher {
             self.names.apply(&mut instance);
             if let Some(previous) = self.announced.get(&instance.service.id) {
                 instance.service.created = previous.service.created;
-                log_new_addresses(&previous.service, &instance.service);
             }
             now.insert(instance.service.id.clone(), instance);
         }
@@ -448,12 +445,6 @@ impl StaticFileWatcher {
             .send((SourceName::Static, event))
             .await
             .map_err(|_| ())
-    }
-}
-
-fn log_new_addresses(before: &Service, after: &Service) {
-    for AddressChange { from, to } in AddressChange::between(before, after) {
-        tracing::info!(service = %after.name, old_address = %from, new_address = %to, "the DNS name of a static service has a new address");
     }
 }
 

@@ -103,6 +103,7 @@ impl Event {
         service: &Service,
         previous: Status,
         reason: Option<String>,
+        address_changes: Vec<AddressChange>,
         observed: Timestamp,
     ) -> Self {
         let delay = observed.since(service.updated);
@@ -118,7 +119,7 @@ impl Event {
                 previous,
                 status: service.status,
                 reason: reason.map(|reason| shortened(&reason)),
-                address_changes: Vec::new(),
+                address_changes,
             },
             delay_us: Some(u64::try_from(delay.as_micros()).unwrap_or(u64::MAX)),
         }
@@ -194,7 +195,7 @@ pub(crate) mod tests {
         let mut record = record(id, at(seconds), status);
         record.hostname = host.into();
         let observed = record.updated.plus(Duration::from_micros(1500));
-        Event::of_instance(&record, Status::Unknown, None, observed)
+        Event::of_instance(&record, Status::Unknown, None, Vec::new(), observed)
     }
 
     pub(crate) fn with_reason(mut event: Event, evidence: &str) -> Event {
@@ -209,7 +210,7 @@ pub(crate) mod tests {
         for (image, expected) in [("web:1.4", "1.4"), ("nginx", ""), ("host:5000/web", "")] {
             let mut service = record("1", at(1), Status::Alive);
             service.image = image.into();
-            let event = Event::of_instance(&service, Status::Unknown, None, at(2));
+            let event = Event::of_instance(&service, Status::Unknown, None, Vec::new(), at(2));
             let event = serde_json::to_value(event).unwrap();
             assert_eq!(event["version"], expected, "{image}");
         }

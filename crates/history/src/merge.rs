@@ -239,7 +239,13 @@ mod tests {
         let lost = |seconds| Event::of_host("b", HostState::Dead, at(seconds));
         let derived = |seconds, previous, status| Event {
             delay_us: None,
-            ..Event::of_instance(&record("1", at(seconds), status), previous, None, at(0))
+            ..Event::of_instance(
+                &record("1", at(seconds), status),
+                previous,
+                None,
+                Vec::new(),
+                at(0),
+            )
         };
         let gone = |seconds| derived(seconds, Status::Unknown, Status::Tombstone);
         let back = |seconds| derived(seconds, Status::Tombstone, Status::Alive);

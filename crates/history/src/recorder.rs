@@ -16,7 +16,7 @@ use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-use crate::{Event, History, HostState, Incident, file};
+use crate::{Event, History, HostState, file};
 
 /// Delay before a write, to collect events.
 const WRITE_DELAY: Duration = Duration::from_secs(1);
@@ -126,13 +126,13 @@ impl Recorder {
         // An instance that crashes beside others of its service ends at once. One that was removed has no check any more.
         let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
         let reason = has_failed.then(|| failure(&self.checks_rx.borrow(), &service.id));
-        let mut event = Event::of_instance(service, change.previous, reason.flatten(), now());
-        if let Incident::Instance {
-            address_changes, ..
-        } = &mut event.incident
-        {
-            address_changes.clone_from(&change.address_changes);
-        }
+        let mut event = Event::of_instance(
+            service,
+            change.previous,
+            reason.flatten(),
+            change.address_changes.clone(),
+            now(),
+        );
         if change.derived {
             // The stamp is that of the last record and not of the change.
             (event.at, event.delay_us) = (now(), None);

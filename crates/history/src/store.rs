@@ -80,8 +80,13 @@ impl History {
             if recorded != Some(service.status) {
                 // Another agent derives the return of an instance from that of its host; this one has a new record.
                 let previous = recorded.filter(|status| *status != Status::Tombstone);
-                let event =
-                    Event::of_instance(service, previous.unwrap_or(Status::Unknown), None, now);
+                let event = Event::of_instance(
+                    service,
+                    previous.unwrap_or(Status::Unknown),
+                    None,
+                    Vec::new(),
+                    now,
+                );
                 // It was not observed.
                 let delay_us = None;
                 missed.push(Event { delay_us, ..event });
@@ -137,7 +142,7 @@ mod tests {
         let web = |seconds| event("a", "1", seconds, Status::Alive);
         let mut db = record("2", at(2), Status::Alive);
         db.name = "db".into();
-        let db = Event::of_instance(&db, Status::Unknown, None, at(2));
+        let db = Event::of_instance(&db, Status::Unknown, None, Vec::new(), at(2));
         let lost = Event::of_host("b", crate::HostState::Dead, at(3));
         let history = History::of([web(1), db, lost, web(4)], at(4));
         assert_eq!(times(&history, None, 0, 9), [1, 2, 3, 4]);

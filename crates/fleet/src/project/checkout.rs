@@ -73,11 +73,7 @@ impl Checkout {
 
     /// Names this checkout to the hosts.
     pub fn sender(&self) -> String {
-        format!(
-            "{}:{}",
-            rustix::system::uname().nodename().to_string_lossy(),
-            self.root.display()
-        )
+        format!("{}:{}", host::hostname(), self.root.display())
     }
 
     pub fn manifest(&self) -> io::Result<Manifest> {

@@ -68,10 +68,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
     .to_string();
     match agent.describe(&mut host).await {
         Err(error) if opening.is_agent_optional && error.exit == Exit::Unreachable => {
-            host.name = rustix::system::uname()
-                .nodename()
-                .to_string_lossy()
-                .into_owned();
+            host.name = host::hostname();
         }
         outcome => outcome?,
     }

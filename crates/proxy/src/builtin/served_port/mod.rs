@@ -51,7 +51,7 @@ pub(super) struct ServedPort {
     rejected_responses: Mutex<RepeatedFailure>,
     /// Accepted uploads that make no progress, for the log.
     stalled_uploads: Mutex<RepeatedFailure>,
-    /// The same for those that their endpoint has ended.
+    /// Accepted uploads whose endpoint closed the connection before their end, for the log.
     incomplete_uploads: Mutex<RepeatedFailure>,
 }
 
