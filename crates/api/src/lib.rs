@@ -9,6 +9,7 @@ pub mod cluster_problems;
 pub mod durations;
 pub mod explain;
 pub mod http;
+mod local_state;
 pub mod local_status;
 pub mod metrics;
 #[cfg(target_os = "linux")]

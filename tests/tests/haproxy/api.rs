@@ -26,7 +26,7 @@ const AWAY: Duration = Duration::from_secs(1);
 type Service<'a> = (&'a str, u16, Ipv4Addr);
 
 /// Starts `sidecar haproxy-api` on the first host, and waits for its API.
-fn companion(lab: &Lab, variables: &[String], arguments: &[&str]) -> Process {
+pub(crate) fn companion(lab: &Lab, variables: &[String], arguments: &[&str]) -> Process {
     let program = sidecar().display().to_string();
     let variables = Vec::from_iter(variables.iter().map(String::as_str));
     let command = [&["env"], &*variables, &[&program, "haproxy-api"], arguments];
@@ -36,7 +36,7 @@ fn companion(lab: &Lab, variables: &[String], arguments: &[&str]) -> Process {
 }
 
 /// Variables for runtime mode.
-fn runtime(haproxy: &Haproxy) -> Vec<String> {
+pub(crate) fn runtime(haproxy: &Haproxy) -> Vec<String> {
     vec![
         format!("SIDECAR_HAPROXY_DIR={}", haproxy.dir().display()),
         "SIDECAR_HAPROXY_PORTS=10000-10019".to_owned(),

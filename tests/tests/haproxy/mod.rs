@@ -1,6 +1,6 @@
 //! HAProxy as the data plane.
 
-mod api;
+pub(crate) mod api;
 pub(crate) mod classic;
 mod runtime;
 mod succession;

@@ -9,15 +9,18 @@ use std::{
     sync::{Arc, Mutex, OnceLock},
 };
 
+use axum::http::request::Parts;
 use bytes::Bytes;
 use catalog::{LocalHost, Service, Snapshot, json};
 use host::task::blocking;
 use tokio::sync::watch;
 
 use super::{
+    access::remote_client,
     encoded::{Content, Encoded},
     service_documents::{Totals, instances, summaries},
 };
+use crate::local_state;
 use routes::{Routes, View};
 
 /// Documents about the whole catalog.
@@ -27,6 +30,8 @@ pub(super) enum DocumentKind {
     Services,
     /// The whole state.
     State,
+    /// The same for a client on this host: see [`local_state`].
+    LocalState,
     /// Services by name only.
     ByName,
     /// `/api/v2/services`.
@@ -35,8 +40,18 @@ pub(super) enum DocumentKind {
     Instances,
 }
 
+impl DocumentKind {
+    /// Returns the kind of state document for the client of a request.
+    pub(super) fn state_for(head: &Parts) -> Self {
+        match remote_client(head) {
+            Some(_) => Self::State,
+            None => Self::LocalState,
+        }
+    }
+}
+
 /// Number of kinds.
-const DOCUMENT_KINDS: usize = 5;
+const DOCUMENT_KINDS: usize = 6;
 
 /// Documents about one service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -83,6 +98,7 @@ impl CachedDocuments {
         self.encoded[kind as usize].make(accepts_gzip, || match kind {
             DocumentKind::Services => json::encode_services(snapshot),
             DocumentKind::State => json::encode_state(snapshot),
+            DocumentKind::LocalState => json::encode_state(&local_state::of(snapshot, &self.host)),
             DocumentKind::ByName => json::encode_by_name(snapshot),
             DocumentKind::Summaries => summaries(snapshot, &self.routes, &self.host.homes),
             DocumentKind::Instances => instances(snapshot, None, snapshot.listed()),

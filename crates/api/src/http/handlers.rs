@@ -71,12 +71,12 @@ impl RequestHandler {
                 body(StatusCode::OK, "text/html", page)
             }
             ApiEndpoint::Services => self.catalog_document(DocumentKind::Services, head).await,
-            ApiEndpoint::State => self.catalog_document(DocumentKind::State, head).await,
-            ApiEndpoint::OneService(name) => allow_any_origin(self.one_service(&name)),
-            ApiEndpoint::Watch => {
-                let query = head.uri.query().unwrap_or_default();
-                self.stream(JSON, || Watcher::new(query, &self.document_cache))?
+            ApiEndpoint::State => {
+                self.catalog_document(DocumentKind::state_for(head), head)
+                    .await
             }
+            ApiEndpoint::OneService(name) => allow_any_origin(self.one_service(&name)),
+            ApiEndpoint::Watch => self.stream(JSON, || Watcher::new(head, &self.document_cache))?,
             ApiEndpoint::Command(command) => self.handle_command(command, head).await?,
             ApiEndpoint::Preflight => allow_any_origin(empty(StatusCode::OK)),
             ApiEndpoint::UnknownExtension { cross_origin } => {

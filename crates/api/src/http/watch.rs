@@ -7,6 +7,7 @@
 
 use std::sync::Arc;
 
+use axum::http::request::Parts;
 use bytes::Bytes;
 use routes::View;
 use tokio::sync::watch;
@@ -26,10 +27,11 @@ pub(super) struct Watcher {
 
 impl Watcher {
     /// `by_service=false` in the query selects the whole state.
-    pub(super) fn new(query: &str, document_cache: &Arc<DocumentCache>) -> Self {
+    pub(super) fn new(head: &Parts, document_cache: &Arc<DocumentCache>) -> Self {
+        let query = head.uri.query().unwrap_or_default();
         Self {
             kind: match query.split('&').any(|pair| pair == "by_service=false") {
-                true => DocumentKind::State,
+                true => DocumentKind::state_for(head),
                 false => DocumentKind::ByName,
             },
             document_cache: document_cache.clone(),

@@ -18,6 +18,7 @@ use problem::{Problem, Reporter};
 use tracing::{info, warn};
 
 use super::{ListenerStatus, Settings, cookies::Cookies};
+use crate::local_state;
 use host::{
     backoff::Backoff,
     journal::{Cursor, Missed},
@@ -160,7 +161,11 @@ impl Delivery {
 
     /// Sends one request; fails with the reason as text.
     async fn post(&mut self, change: &Change) -> Result<(), String> {
-        let snapshot = self.settings.views_rx.borrow().catalog.clone();
+        let view = self.settings.views_rx.borrow().clone();
+        let snapshot = match local_state::is_local_url(&self.url, &view.host) {
+            true => Arc::new(local_state::of(&view.catalog, &view.host)),
+            false => view.catalog.clone(),
+        };
         let change = Change {
             time: change.time.max(self.sent.next()),
             ..change.clone()

@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use blackbox::{AgentBuilder, Answer, Lab, Responder, Status, sidecar};
+use blackbox::{API_PORT, AgentBuilder, Answer, Haproxy, Lab, Responder, Status, sidecar};
 use serde_json::{Value, json};
 
 use super::{
@@ -15,6 +15,7 @@ use crate::{
         plane::*,
         source::record,
     },
+    haproxy::api::{companion, runtime},
     upgrade::replace,
 };
 
@@ -113,4 +114,42 @@ fn cache_on_each_host_keeps_its_own_clients_through_a_rolling_upgrade() {
         balances(lab.host(2), SERVICE_PORT, &["older", "newer"])
     });
     assert_local();
+}
+
+#[test]
+fn companion_keeps_its_clients_at_the_loopback_address_of_their_host() {
+    let lab = Lab::new(&["front", "other"]);
+    let haproxy = Haproxy::new(&lab, "run");
+    // Like Redis in protected mode, the first server treats clients of its loopback address differently.
+    let _servers = [
+        (0, LOOPBACK, "local"),
+        (0, lab.host(0).ip.into(), "refused"),
+        (1, Ipv4Addr::UNSPECIFIED.into(), "other"),
+    ]
+    .map(|(host, ip, answer)| {
+        let server = Responder::start(lab.host(host), (ip, 8000).into());
+        server.set("/", Answer::ok(answer));
+        server
+    });
+    let program = with_name_server(&lab, "current", &sidecar());
+    let agents = [0, 1].map(|host| {
+        AgentBuilder::new(&lab, host)
+            .program(&program)
+            .env("SIDECAR_PROXY", "none")
+            .services(&[entry("cache", "own.lab", 0)])
+            .start()
+    });
+    let alive = [("front", Status::Alive), ("other", Status::Alive)];
+    wait("both are listed", || {
+        agents[0].expect_instances("cache", &alive)
+    });
+
+    let _companion = companion(&lab, &runtime(&haproxy), &["--follow", "127.0.0.1"]);
+    wait_served(lab.host(0), 10_000, "local");
+    balances(lab.host(0), 10_000, &["local"]).unwrap();
+
+    // A companion on another host needs the announced addresses.
+    let api = (lab.host(0).ip, API_PORT).into();
+    let state = lab.host(1).get(api, "/api/state.json").unwrap().body;
+    assert!(!state.contains(&LOOPBACK.to_string()), "{state}");
 }

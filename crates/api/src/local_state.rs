@@ -1,0 +1,192 @@
+//! The state for a program on this host, such as the companion.
+//!
+//! A static entry under the host's own name is announced at the advertised address, with a `Locality`. Readers of the state know
+//! no `Locality`, so they would share a per-host cache with other hosts, and its server would no longer see them as local clients.
+//! They therefore get the loopback address of the name: for this host's instance and, while that is healthy, for its counterparts.
+
+use std::{
+    collections::BTreeMap,
+    net::{IpAddr, SocketAddr},
+    sync::Arc,
+    time::Instant,
+};
+
+use catalog::{HostRecords, LocalHost, Port, Service, Snapshot, State};
+use net::http_client::url_address;
+
+/// What the ports of a service have in common on all hosts: its name, and their type, real port and service port.
+type PortKey<'a> = (&'a str, &'a str, u16, u16);
+
+/// Returns the snapshot with the loopback addresses of the host's own names.
+pub(crate) fn of(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
+    let mut local = snapshot.clone();
+    let loopback = loopback_addresses(snapshot, host);
+    if loopback.is_empty() {
+        return local;
+    }
+    for (name, records) in &snapshot.hosts {
+        let replaced = Vec::from_iter(
+            records
+                .services()
+                .map(|record| with_addresses(record, &loopback)),
+        );
+        if replaced.iter().all(Option::is_none) {
+            continue;
+        }
+        let mut state = State::new(&snapshot.hostname, &snapshot.cluster_name);
+        for (record, replaced) in records.services().zip(replaced) {
+            let record = replaced.map_or_else(|| record.clone(), Arc::new);
+            state.add_mirrored(record, Instant::now());
+        }
+        if let Some(mirrored) = state.snapshot().hosts.get(name) {
+            let mut mirrored = HostRecords::clone(mirrored);
+            mirrored.last_updated = records.last_updated;
+            mirrored.last_changed = records.last_changed;
+            local.hosts.insert_mut(name.clone(), Arc::new(mirrored));
+        }
+    }
+    local
+}
+
+/// Returns whether the URL of a listener leads to this host.
+pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
+    let Some(address) = url_address(url) else {
+        return false;
+    };
+    let name = address.host.to_ascii_lowercase();
+    match name.parse::<IpAddr>() {
+        Ok(ip) => ip.is_loopback() || host.is_own(ip),
+        Err(_) => name.is_empty() || name == "localhost" || host.own_names.contains(&name),
+    }
+}
+
+/// Returns the ports of healthy own instances that this host reaches at the loopback address of its name.
+fn loopback_addresses<'a>(
+    snapshot: &'a Snapshot,
+    host: &LocalHost,
+) -> BTreeMap<PortKey<'a>, IpAddr> {
+    let is_of_own_name = |ip: &IpAddr| {
+        let mut names = host.own_names.iter();
+        names.any(|name| host.static_addresses.get(name) == Some(ip))
+    };
+    let local_address = |port: &Port| {
+        let announced = SocketAddr::new(Service::address_of(port)?, port.port);
+        Some(host.way_to(port.protocol()?, announced).ip()).filter(is_of_own_name)
+    };
+    let own = snapshot.hosts.get(&snapshot.hostname).into_iter();
+    let own = own.flat_map(|records| records.services());
+    let mut addresses = BTreeMap::new();
+    for record in own.filter(|record| record.is_alive() && record.locality.is_some()) {
+        for port in record.public_ports() {
+            addresses.extend(local_address(port).map(|ip| (key(record, port), ip)));
+        }
+    }
+    addresses
+}
+
+/// Returns the record with these addresses; `None` if it has none of the ports.
+fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -> Option<Service> {
+    let address_of = |port: &Port| {
+        addresses
+            .get(&key(record, port))
+            .copied()
+            .filter(|_| !port.is_private())
+    };
+    // An instance without a `Locality` has an address of its own in the static file.
+    if record.locality.is_none()
+        || record
+            .port_list()
+            .iter()
+            .all(|port| address_of(port).is_none())
+    {
+        return None;
+    }
+    let mut replaced = record.clone();
+    for port in replaced.ports.iter_mut().flatten() {
+        if let Some(ip) = address_of(port) {
+            port.ip = ip.to_string();
+        }
+    }
+    Some(replaced)
+}
+
+fn key<'a>(record: &'a Service, port: &'a Port) -> PortKey<'a> {
+    (&record.name, &port.kind, port.port, port.service_port)
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::{Protocol, json};
+
+    use super::*;
+
+    const ALIVE: u8 = 0;
+    const UNHEALTHY: u8 = 2;
+
+    fn record(host: &str, ip: &str, status: u8, locality: &str) -> Arc<Service> {
+        let text = format!(
+            r#"{{"ID":"1","Name":"cache","Hostname":"{host}","Updated":"2026-01-01T00:00:00Z","Status":{status},
+            "Ports":[{{"Type":"tcp","Port":6379,"ServicePort":9000,"IP":"{ip}"}}],"Locality":"{locality}"}}"#
+        );
+        Arc::new(json::decode_service(text.as_bytes()).unwrap())
+    }
+
+    /// Returns the address of each instance, as a program on the host `a` gets it.
+    fn addresses(own_ip: &str, own_status: u8) -> Vec<String> {
+        let mut state = State::new("a", "lab");
+        for record in [
+            record("a", own_ip, own_status, "host"),
+            record("b", "10.0.0.2", ALIVE, "host"),
+            record("c", "10.0.0.3", ALIVE, ""),
+        ] {
+            state.add_mirrored(record, Instant::now());
+        }
+        let loopback = "127.0.1.1".parse().unwrap();
+        let host = LocalHost {
+            address: "10.0.0.1".parse().ok(),
+            own_names: ["a".to_owned()].into(),
+            static_addresses: [("a".to_owned(), loopback)].into(),
+            loopback_ports: [((Protocol::Tcp, 6379), loopback)].into(),
+            ..LocalHost::default()
+        };
+        let local = of(state.snapshot(), &host);
+        Vec::from_iter(
+            local
+                .services()
+                .map(|record| record.port_list()[0].ip.clone()),
+        )
+    }
+
+    #[test]
+    fn healthy_own_instance_stands_for_its_counterparts() {
+        for own_ip in ["10.0.0.1", "127.0.1.1"] {
+            assert_eq!(
+                addresses(own_ip, ALIVE),
+                ["127.0.1.1", "127.0.1.1", "10.0.0.3"]
+            );
+        }
+    }
+
+    #[test]
+    fn listener_is_local_at_any_address_or_name_of_the_host() {
+        let host = LocalHost {
+            address: "10.0.0.1".parse().ok(),
+            own_names: ["a".to_owned()].into(),
+            ..LocalHost::default()
+        };
+        let is_local = |name| is_local_url(&format!("http://{name}:7778/update"), &host);
+        assert!(
+            ["127.0.0.1", "[::1]", "localhost", "10.0.0.1", "A"]
+                .into_iter()
+                .all(is_local)
+        );
+        assert!(!["10.0.0.2", "b"].into_iter().any(is_local));
+    }
+
+    #[test]
+    fn other_hosts_keep_their_addresses_without_such_an_instance() {
+        for (own_ip, status) in [("10.0.0.1", UNHEALTHY), ("127.0.0.1", ALIVE)] {
+            assert_eq!(addresses(own_ip, status), [own_ip, "10.0.0.2", "10.0.0.3"]);
+        }
+    }
+}
