@@ -15,6 +15,10 @@ use crate::fixtures::check::{Check, SETTLED, ensure};
 const HELLO: u16 = 9500;
 /// Service port of a second service, which runs beside it.
 const OTHER: u16 = 9501;
+/// Service port of a third service, whose port is not published. Other hosts reach it through a tunnel.
+const UNPUBLISHED: u16 = 9502;
+/// The service ports, each with the response of its container on a host.
+const SERVICES: [(u16, Response); 3] = [(HELLO, hello), (OTHER, other), (UNPUBLISHED, unpublished)];
 /// Image in the README's commands.
 const NGINX: &str = "nginx";
 /// Requests per check of the balance.
@@ -30,6 +34,9 @@ const SUSPICION: Duration = Duration::from_secs(20);
 const MOVED: Duration = Duration::from_secs(40);
 /// Next addresses of a host with a lease.
 const NEW_ADDRESSES: [Ipv4Addr; 2] = [Ipv4Addr::new(10, 0, 0, 22), Ipv4Addr::new(10, 0, 0, 33)];
+
+/// Returns the response of a service on a host.
+type Response = fn(&str) -> String;
 
 /// Runs all scenarios on the hosts of one profile.
 pub(crate) fn run(profile: Profile) {
@@ -123,7 +130,7 @@ impl<'lab> Cluster<'lab> {
                 );
             }
         }
-        eventually("both services are balanced on both hosts", SETTLED, || {
+        eventually("all services are balanced on both hosts", SETTLED, || {
             self.check_balance()
         });
     }
@@ -133,17 +140,19 @@ impl<'lab> Cluster<'lab> {
         output.unwrap_or_else(|error| panic!("{script:?} on {}: {error}", HOSTS[host]))
     }
 
-    /// Checks on both hosts that the requests to either service are balanced over its containers, and that none reaches
+    /// Checks on both hosts that the requests to each service are balanced over its containers, and that none reaches
     /// another service.
     ///
     /// # Errors
     /// With the answers that differ.
     fn check_balance(&self) -> Check {
-        self.lab.hosts().iter().try_for_each(|host| {
-            check_shares(&host.answers(HELLO, REQUESTS)?, &HOSTS, hello)
-                .and_then(|()| check_shares(&host.answers(OTHER, REQUESTS)?, &HOSTS, other))
-                .map_err(|error| format!("on {}: {error}", host.name))
-        })
+        for host in self.lab.hosts() {
+            for (port, response) in SERVICES {
+                check_shares(&host.answers(port, REQUESTS)?, &HOSTS, response)
+                    .map_err(|error| format!("on {}: {error}", host.name))?;
+            }
+        }
+        Ok(())
     }
 
     /// Restarts the second host's agent, then drains and undrains its instance. Clients on both hosts send requests
@@ -192,7 +201,7 @@ impl<'lab> Cluster<'lab> {
         self.lab.cable(1, false);
         eventually("each host routes to itself alone", SUSPICION, || {
             for (host, name) in self.lab.hosts().iter().zip(HOSTS) {
-                for (port, response) in [(HELLO, hello as fn(&str) -> String), (OTHER, other)] {
+                for (port, response) in SERVICES {
                     check_shares(&host.answers(port, REQUESTS)?, &[name], response)
                         .map_err(|error| format!("on {name}: {error}"))?;
                 }
@@ -212,6 +221,11 @@ fn other(host: &str) -> String {
     format!("other of {host}")
 }
 
+/// Response of the third service on a host.
+fn unpublished(host: &str) -> String {
+    format!("unpublished of {host}")
+}
+
 /// Checks that each of these hosts gave at least half of its equal share of the answers, and no other host any.
 ///
 /// # Errors
@@ -219,11 +233,7 @@ fn other(host: &str) -> String {
 ///
 /// # Panics
 /// When a request reached another service, which is wrong at any time.
-fn check_shares(
-    counts: &BTreeMap<String, usize>,
-    hosts: &[&str],
-    response: fn(&str) -> String,
-) -> Check {
+fn check_shares(counts: &BTreeMap<String, usize>, hosts: &[&str], response: Response) -> Check {
     let service = HOSTS.map(response);
     let is_of_service = counts.keys().all(|body| service.contains(body));
     assert!(is_of_service, "wrong service: {counts:?}, not {service:?}");
@@ -242,9 +252,9 @@ fn image(lab: &Lab) -> &'static Image {
     })
 }
 
-/// Runs the second service.
+/// Runs the second and the third service.
 ///
-/// On hosts with IPv6, its port is published under different numbers for IPv4 and IPv6. Engines before 27 do the same
+/// On hosts with IPv6, the port of the second is published under different numbers for IPv4 and IPv6. Engines before 27 do the same
 /// to the README's container: they have a port counter for each family, and a container with an IPv4 port only has
 /// shifted one of them.
 fn run_beside(engine: &Engine, host: &str, profile: Profile) {
@@ -266,4 +276,11 @@ fn run_beside(engine: &Engine, host: &str, profile: Profile) {
         options.push("-P");
     }
     run(&options, &other(host));
+    let labels = [
+        "ServiceName=unpublished",
+        "ServicePort_80=9502",
+        "HealthCheck=Tcp",
+    ];
+    let options = Vec::from_iter(labels.iter().flat_map(|label| ["-l", label]));
+    run(&options, &unpublished(host));
 }
