@@ -20,3 +20,17 @@ jobs:
           fetch-depth: 0
           persist-credentials: false
       - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/run
+
+  sequences:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 180
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          fetch-depth: 0
+          persist-credentials: false
+      - run: sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/scripts/install
+      - run: |
+          program="$(packaging/build)"
+          released="$(tests/scripts/released-program --optimised)"
+          sudo --preserve-env env "PATH=$PATH" "HOME=$HOME" tests/scripts/sequences "$program" "$released"

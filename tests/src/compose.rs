@@ -74,6 +74,17 @@ impl<'lab> ProjectDirectory<'lab> {
         }
     }
 
+    /// Replaces the `sidecar` of its commands.
+    ///
+    /// # Panics
+    /// When the lab's directory is not writable.
+    pub fn install(&self, program: &Path) {
+        let link = self.path.with_file_name("sidecar");
+        fs::remove_file(&link)
+            .and_then(|()| symlink(program, link))
+            .expect("the lab's directory is writable");
+    }
+
     /// Its path.
     pub fn path(&self) -> &Path {
         &self.path

@@ -213,7 +213,13 @@ impl Engine {
     /// # Panics
     /// When there is no such container.
     pub fn inspect(&self, container: &str) -> Value {
-        self.document(&format!("/containers/{container}/json"))
+        self.try_inspect(container).expect("the container exists")
+    }
+
+    /// The same for a container that may have been removed.
+    pub(crate) fn try_inspect(&self, container: &str) -> Result<Value, String> {
+        let body = self.request(&format!("GET /containers/{container}/json"), "")?;
+        serde_json::from_str(&body).map_err(|error| error.to_string())
     }
 
     /// IDs of the running containers, or of all.

@@ -47,6 +47,7 @@ mod recording;
 mod relay;
 mod release;
 mod responder;
+pub mod sequences;
 mod serf;
 mod service_manager;
 mod shop;

@@ -295,7 +295,7 @@ impl Random {
         (host + 1 + self.below(HOSTS.len() - 1)) % HOSTS.len()
     }
 
-    fn shuffle<T>(&mut self, items: &mut [T]) {
+    pub(crate) fn shuffle<T>(&mut self, items: &mut [T]) {
         for last in (1..items.len()).rev() {
             items.swap(last, self.below(last + 1));
         }

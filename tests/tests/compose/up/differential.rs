@@ -5,7 +5,7 @@ use std::hash::{BuildHasher as _, BuildHasherDefault, DefaultHasher};
 use blackbox::Release;
 use serde_json::{Value, json};
 
-use super::{versions::install, *};
+use super::*;
 
 /// How a value reaches the container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -191,7 +191,7 @@ fn compare(inputs: &[Input], program: &Path) -> Result<String, String> {
     hosts
         .iter()
         .chain([checkout])
-        .for_each(|machine| install(machine, program));
+        .for_each(|machine| machine.install(program));
     let ignored = inputs.iter().filter(|input| input.1 != Origin::Git);
     let ignored: String = ignored.map(|input| input.name() + "\n").collect();
     for directory in [checkout, first, reference] {

@@ -9,6 +9,7 @@ mod lifecycle;
 mod moves;
 mod order;
 mod plain_compose;
+mod sequences;
 mod shop;
 mod versions;
 

@@ -1,17 +1,9 @@
 //! Laptops and hosts upgrade at different times.
 
-use std::{fs, os::unix::fs::symlink};
-
 use blackbox::Release;
 
 use super::*;
 use crate::compose::homes::{shop, store};
-
-pub(super) fn install(machine: &ProjectDirectory<'_>, program: &Path) {
-    let link = machine.path().with_file_name("sidecar");
-    fs::remove_file(&link).unwrap();
-    symlink(program, link).unwrap();
-}
 
 /// Deploys, inspects and moves a project. The agents are those of the hosts' version.
 fn deploy_and_move(
@@ -31,8 +23,8 @@ fn deploy_and_move(
     agents.iter().for_each(wait_ready);
     let (laptop, hosts) = with_logins(&lab, &engines);
     let checkout = &laptop.project;
-    install(checkout, on_laptop);
-    hosts.iter().for_each(|host| install(host, on_hosts));
+    checkout.install(on_laptop);
+    hosts.iter().for_each(|host| host.install(on_hosts));
 
     checkout.write("compose.yaml", &shop());
     checkout.write("sidecar.yaml", "hosts: {one: [web], two: [db]}");
@@ -66,7 +58,7 @@ fn hosts_with_0_6_0_take_deploys_and_refuse_down_by_name() {
                 &checkout.attempts("sidecar down").unwrap_err(),
                 &["one, two", "`sidecar down` needs sidecar 0.7.0"],
             );
-            hosts.iter().for_each(|host| install(host, &sidecar()));
+            hosts.iter().for_each(|host| host.install(&sidecar()));
             assert_says(&checkout.types("sidecar up"), &["shop is up to date"]);
             hosts[0].types("grep ^name: ../sidecar-projects/shop/compose.override.yaml");
         },

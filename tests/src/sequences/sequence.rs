@@ -1,0 +1,342 @@
+//! One sequence: a user who runs commands and follows their advice, and the checks after each step.
+
+mod checkouts;
+mod fixes;
+
+use std::{
+    fmt::Write as _,
+    mem,
+    time::{Duration, Instant},
+};
+
+use self::{checkouts::Checkouts, fixes::Failure};
+use super::{
+    command::{Action, Checkout, Command, EXIT_UNHEALTHY, Interruption, Variables},
+    events::{Crash, DataPath, Event, Situation},
+    expectation::{Expectation, State, Trouble, settle},
+    findings::{Finding, Invariant, Outcome, Step},
+    hosts::Hosts,
+    project::{Layout, Place, Service},
+    writes::Store,
+};
+use crate::{SETTLED, faults::Random};
+
+/// The start of every value of the secret.
+const SECRET: &str = "hidden-password-";
+/// The words with which a command says that it has refused to run.
+const UNCHANGED: &str = "nothing was changed";
+/// The number of steps in a deploy of `web`, roughly.
+const DEPLOY_STEPS: usize = 11;
+
+/// The result of a command.
+struct Ending {
+    code: i32,
+    output: String,
+}
+
+pub(super) struct Sequence<'run, 'lab> {
+    hosts: &'run Hosts<'lab>,
+    seed: u64,
+    /// Makes the choices of the current step.
+    random: Random,
+    /// The stores that get writes. In half of the sequences, the anonymous volume stays empty.
+    stores: Vec<Store>,
+    checkouts: Checkouts<'run, 'lab>,
+    secret_number: u32,
+    last_command: Command,
+    /// The intended failure of the last event, for [`Event::FollowAdvice`].
+    failure: Option<Failure>,
+    expectation: Expectation,
+    steps: Vec<Step>,
+    findings: Vec<Finding>,
+    needed_fix: bool,
+    transcript: String,
+}
+
+impl<'run, 'lab> Sequence<'run, 'lab> {
+    /// Runs the first deploy, on hosts that have just been reset.
+    pub(super) fn start(hosts: &'run Hosts<'lab>, seed: u64) -> Self {
+        let mut random = Random(seed);
+        let mut stores = Store::ALL.to_vec();
+        if random.below(2) == 0 {
+            stores.retain(|store| *store != Store::Journal);
+        }
+        let layout = Layout::new(random.below(2) == 0);
+        if layout.has_external_archive {
+            hosts.create_archive();
+        }
+        let mut sequence = Self {
+            hosts,
+            seed,
+            random,
+            stores,
+            checkouts: Checkouts::new(hosts, layout),
+            secret_number: 1,
+            last_command: Command::new(Action::Up),
+            failure: None,
+            expectation: Expectation::default(),
+            steps: Vec::new(),
+            findings: Vec::new(),
+            needed_fix: false,
+            transcript: String::new(),
+        };
+        sequence.step(Event::Deploy);
+        sequence
+    }
+
+    pub(super) fn situation(&self) -> Situation {
+        Situation {
+            placement: self.checkouts.deployed_layout.placement,
+            last: self.steps.last().map_or(Event::Deploy, |step| step.event),
+        }
+    }
+
+    /// Lets an event occur, checks all invariants, and then writes more data.
+    pub(super) fn step(&mut self, event: Event) {
+        let start = Instant::now();
+        self.note(&format!("\n## {} {event}", self.steps.len()));
+        // A replay with another program makes the same choices, however many the earlier steps have needed.
+        self.random = Random(self.seed * 1000 + self.steps.len() as u64);
+        let failure = self.failure.take();
+        self.cause(event, failure);
+
+        self.check_writes();
+        // A command has promised its result by the time it exits, but Docker starts containers at its own pace.
+        self.check_containers(match event {
+            Event::RestartDocker | Event::FollowAdvice => SETTLED / 2,
+            _ => Duration::ZERO,
+        });
+        let findings = self.expectation.check_status(self.hosts);
+        self.findings.extend(findings);
+        self.expectation.write(self.hosts, &self.stores);
+
+        let findings = mem::take(&mut self.findings);
+        for finding in &findings {
+            self.note(&format!("FINDING {finding}"));
+        }
+        self.note(&format!("({:.0?})", start.elapsed()));
+        self.steps.push(Step {
+            event,
+            needed_fix: mem::take(&mut self.needed_fix),
+            findings,
+        });
+    }
+
+    /// Returns the results, and all commands with their output.
+    pub(super) fn finish(self) -> (Outcome, String) {
+        let outcome = Outcome {
+            seed: self.seed,
+            steps: self.steps,
+        };
+        (outcome, self.transcript)
+    }
+
+    fn cause(&mut self, event: Event, failure: Option<Failure>) {
+        let mut command = Command::new(Action::Up);
+        let checkouts = &mut self.checkouts;
+        match event {
+            Event::Deploy => checkouts.release(None),
+            Event::BrokenDeploy(service) => checkouts.release(Some(service)),
+            Event::UpWeb => {
+                checkouts.release_web();
+                command.action = Action::UpWeb;
+            }
+            Event::EarlierCommit => {
+                checkouts.clone_earlier_commit();
+                command.checkout = Checkout::Second;
+                command.variables = Variables::None;
+            }
+            Event::Move(service) | Event::MoveBack(service) | Event::FailedMove(service) => {
+                checkouts.revert_failed_changes();
+                checkouts.layout.placement.move_service(service);
+                checkouts.layout.lists_second_host = true;
+                if event == Event::FailedMove(service) {
+                    checkouts.code_mut(Checkout::Main).set_broken(Some(service));
+                }
+                command.flags.insert("--move-data");
+            }
+            Event::AddHost | Event::RemoveHost => {
+                checkouts.revert_failed_changes();
+                checkouts.layout.placement.has_second_web = event == Event::AddHost;
+                checkouts.layout.lists_second_host = event == Event::AddHost;
+            }
+            Event::Down => command.action = Action::Down,
+            Event::DownVolumes => {
+                checkouts.layout.has_external_archive = true;
+                checkouts.deployed_layout.has_external_archive = true;
+                command.action = Action::DownVolumes;
+            }
+            Event::Repeat => command = self.last_command.clone(),
+            Event::RotateSecret => self.secret_number += 1,
+            Event::CtrlC | Event::Crash(Crash::Laptop) => {
+                checkouts.release(None);
+                command.interruption = Some(Interruption {
+                    signal: if event == Event::CtrlC { "INT" } else { "KILL" },
+                    after_steps: 1 + self.random.below(DEPLOY_STEPS),
+                });
+            }
+            Event::ChangeDataPath(part) => {
+                checkouts.revert_failed_changes();
+                let number = checkouts.next_number();
+                match part {
+                    DataPath::Variable => checkouts.layout.data_directory = number,
+                    DataPath::Volume => checkouts.layout.orders_volume = number,
+                }
+            }
+            Event::Crash(Crash::Container(service)) => return self.crash(service),
+            Event::RestartDocker => return self.hosts.restart_docker(),
+            Event::Prune => {
+                for place in Place::ALL {
+                    self.run_on_host(place, "docker system prune --force");
+                }
+                return;
+            }
+            Event::FollowAdvice => return self.recover_from(failure),
+        }
+        self.run_and_follow_advice(command);
+    }
+
+    fn crash(&mut self, service: Service) {
+        let containers = self.hosts.containers();
+        let Some(container) = containers
+            .iter()
+            .find(|container| container.service == service)
+        else {
+            return;
+        };
+        self.run_on_host(container.place, &format!("docker kill {}", container.id));
+        if let Some(state) = self.expectation.services.remove(&service) {
+            let trouble = self.expectation.trouble.replace(Trouble::Crash);
+            self.failure = Some(Failure::Crash {
+                service,
+                place: container.place,
+                state,
+                earlier_trouble: trouble,
+            });
+        }
+    }
+
+    /// Runs a command once, and notes what it has promised.
+    fn run(&mut self, command: &Command) -> Ending {
+        let commit = self.checkouts.prepare(command.checkout);
+        let code = *self.checkouts.code_mut(command.checkout);
+        let secret = format!("{SECRET}{}", self.secret_number);
+        let line = command.line(&code, &secret);
+        let output = self.hosts.laptop().attempts(&command.script(&line));
+        let output = output.unwrap_or_else(|output| {
+            format!("{output}\nsidecar: no exit within the time limit\n-1")
+        });
+        let (output, exit) = output
+            .rsplit_once('\n')
+            .expect("the script prints the exit code");
+        let ending = Ending {
+            code: exit.parse().expect("the exit code is a number"),
+            output: output.trim_end().to_owned(),
+        };
+        self.note(&format!(
+            "{:?} at {commit:.8}$ {line}\n{}\nexit code {exit}",
+            command.checkout, ending.output
+        ));
+        self.check_secrecy(&ending.output);
+        self.last_command = Command {
+            interruption: None,
+            ..command.clone()
+        };
+        if ending.code != 0 && ending.output.contains(UNCHANGED) {
+            return ending;
+        }
+
+        if command.action == Action::DownVolumes {
+            self.hosts.queue.writes().delete_project_volumes();
+            self.hosts.create_archive();
+        }
+        let running = State::Running {
+            code,
+            secret,
+            placement: self.checkouts.layout.placement,
+        };
+        let expectation = &mut self.expectation;
+        expectation.trouble = (ending.code == EXIT_UNHEALTHY).then_some(Trouble::FailedDeploy);
+        match command.action {
+            _ if ending.code != 0 => expectation.services.clear(),
+            Action::Up => {
+                expectation.services = Service::ALL
+                    .map(|service| (service, running.clone()))
+                    .into();
+                self.checkouts.mark_deployed(commit);
+            }
+            Action::UpWeb => drop(expectation.services.insert(Service::Web, running)),
+            Action::Down | Action::DownVolumes => {
+                expectation.services = Service::ALL.map(|service| (service, State::Down)).into();
+            }
+        }
+        ending
+    }
+
+    fn run_on_host(&mut self, place: Place, script: &str) -> String {
+        let output = self
+            .hosts
+            .shell(place)
+            .attempts(script)
+            .unwrap_or_else(|output| output);
+        self.note(&format!("{}$ {script}\n{output}", place.name()));
+        self.check_secrecy(&output);
+        output
+    }
+
+    fn check_secrecy(&mut self, output: &str) {
+        if let Some(line) = output.lines().find(|line| line.contains(SECRET)) {
+            self.find(Invariant::Secret, "the output contains the password", line);
+        }
+    }
+
+    fn check_writes(&mut self) {
+        let writes = self.hosts.queue.writes().clone();
+        // A second search finds the files that were renamed during the first.
+        let mut files = self.hosts.stored_writes();
+        files.extend(self.hosts.stored_writes());
+        for (store, names) in writes.lost(&files) {
+            self.hosts.queue.writes().forget(&names);
+            let summary = format!("a write to the {} exists on no host", store.name());
+            self.find(Invariant::Data, summary, names.join(" "));
+        }
+    }
+
+    fn check_containers(&mut self, within: Duration) {
+        let writes = self.hosts.queue.writes().clone();
+        let mut unseen = Vec::new();
+        let mut findings = settle(within, || {
+            unseen.clear();
+            self.expectation
+                .differences(self.hosts, &writes, &mut unseen)
+        });
+        if self.checkouts.layout.has_disposable_database {
+            for finding in findings
+                .iter_mut()
+                .filter(|finding| finding.summary.starts_with("db runs without"))
+            {
+                finding.summary += ", after the suggested `data: false`";
+            }
+        }
+        if !findings.is_empty() {
+            // The following steps start from a state that no command has promised.
+            self.expectation.services.clear();
+            self.hosts.queue.writes().leave_behind(&unseen);
+        }
+        self.findings.extend(findings);
+    }
+
+    fn find(
+        &mut self,
+        invariant: Invariant,
+        summary: impl Into<String>,
+        details: impl Into<String>,
+    ) {
+        self.findings
+            .push(Finding::new(invariant, summary, details));
+    }
+
+    fn note(&mut self, text: &str) {
+        writeln!(self.transcript, "{text}").expect("a string accepts any text");
+    }
+}

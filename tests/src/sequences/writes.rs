@@ -1,0 +1,156 @@
+//! The record of acknowledged writes. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use super::project::Service;
+
+/// A place in which the project keeps data.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Store {
+    /// The database's named volume.
+    Orders,
+    /// Its anonymous volume.
+    Journal,
+    /// Its volume that is or becomes external.
+    Archive,
+    /// The app's bind mount.
+    Uploads,
+    /// The subdirectory of that mount which the proxy serves.
+    Photos,
+    /// The worker's volume.
+    Results,
+}
+
+impl Store {
+    pub(super) const ALL: [Self; 6] = [
+        Self::Orders,
+        Self::Journal,
+        Self::Archive,
+        Self::Uploads,
+        Self::Photos,
+        Self::Results,
+    ];
+
+    pub(super) fn name(self) -> &'static str {
+        match self {
+            Self::Orders => "orders",
+            Self::Journal => "journal",
+            Self::Archive => "archive",
+            Self::Uploads => "uploads",
+            Self::Photos => "photos",
+            Self::Results => "results",
+        }
+    }
+
+    pub(super) fn writer(self) -> Service {
+        match self {
+            Self::Orders | Self::Journal | Self::Archive => Service::Db,
+            Self::Uploads | Self::Photos => Service::App,
+            Self::Results => Service::Worker,
+        }
+    }
+
+    fn is_read_by(self, service: Service) -> bool {
+        service == self.writer() || (self, service) == (Self::Photos, Service::Proxy)
+    }
+}
+
+/// What must be true of an acknowledged write.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Promise {
+    /// It exists on some host. This is all for the writes of a container that may be rolled back.
+    Exists,
+    /// Its service also sees it after each successful deploy.
+    IsServed,
+}
+
+#[derive(Debug, Clone, Default)]
+pub(super) struct Writes {
+    last_serial: u64,
+    /// By the name of the write, which is that of its file.
+    acknowledged: BTreeMap<String, (Store, Promise)>,
+}
+
+impl Writes {
+    /// Returns the name of a new write.
+    pub(super) fn next(&mut self, store: Store) -> String {
+        self.last_serial += 1;
+        format!("write-{}-{}", store.name(), self.last_serial)
+    }
+
+    pub(super) fn acknowledge(&mut self, name: &str, store: Store, promise: Promise) {
+        self.acknowledged.insert(name.to_owned(), (store, promise));
+    }
+
+    /// Forgets the writes whose deletion the user has confirmed with `down --volumes`.
+    pub(super) fn delete_project_volumes(&mut self) {
+        let deleted = [Store::Orders, Store::Journal, Store::Results];
+        self.acknowledged
+            .retain(|_, (store, _)| !deleted.contains(store));
+    }
+
+    /// Returns the writes that are not among the files of the hosts.
+    pub(super) fn lost(&self, files: &BTreeSet<String>) -> Missing {
+        self.missing(files, |_, _| true)
+    }
+
+    /// Returns the writes that a service should see, but that are not among its files.
+    pub(super) fn unseen_by(&self, service: Service, files: &BTreeSet<String>) -> Missing {
+        self.missing(files, |store, promise| {
+            promise == Promise::IsServed && store.is_read_by(service)
+        })
+    }
+
+    fn missing(
+        &self,
+        files: &BTreeSet<String>,
+        counts: impl Fn(Store, Promise) -> bool,
+    ) -> Missing {
+        let mut missing = Missing::new();
+        for (name, &(store, promise)) in &self.acknowledged {
+            if counts(store, promise) && !files.contains(name) {
+                missing.entry(store).or_default().push(name.clone());
+            }
+        }
+        missing
+    }
+
+    /// Drops lost writes, so that the following steps do not report them again.
+    pub(super) fn forget(&mut self, names: &[String]) {
+        self.acknowledged.retain(|name, _| !names.contains(name));
+    }
+
+    /// Expects only the existence of these writes from now on, for the same reason.
+    pub(super) fn leave_behind(&mut self, names: &[String]) {
+        for name in names {
+            if let Some((_, promise)) = self.acknowledged.get_mut(name) {
+                *promise = Promise::Exists;
+            }
+        }
+    }
+}
+
+/// Names of writes, by their store.
+pub(super) type Missing = BTreeMap<Store, Vec<String>>;
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn confirmed_deletion_spares_the_external_volume_and_the_bind_mount() {
+        let mut writes = Writes::default();
+        for store in Store::ALL {
+            let name = writes.next(store);
+            writes.acknowledge(&name, store, Promise::IsServed);
+        }
+        writes.delete_project_volumes();
+        let lost = Vec::from_iter(writes.lost(&BTreeSet::new()).into_keys());
+        assert_eq!(lost, [Store::Archive, Store::Uploads, Store::Photos]);
+        let unseen = writes.unseen_by(Service::Proxy, &BTreeSet::new());
+        assert_eq!(
+            unseen,
+            Missing::from([(Store::Photos, vec!["write-photos-5".to_owned()])])
+        );
+    }
+}

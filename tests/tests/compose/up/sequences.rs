@@ -1,0 +1,26 @@
+//! Short runs of the sequence test. `tests/scripts/sequences` runs all of it.
+
+use blackbox::{Release, sequences::Sequences};
+
+use super::*;
+
+#[test]
+fn database_keeps_its_writes_through_a_move_a_crash_and_a_move_back() {
+    let sequences = Sequences::new(&sidecar(), None);
+    let findings = sequences.replay("1 move:db crash:db follow-advice move-back:db");
+    assert_eq!(findings.unwrap(), [""; 0]);
+}
+
+#[test]
+fn write_that_version_0_7_0_deletes_is_found() {
+    let released = Release::all().find(|release| release.version == "0.7.0");
+    let sequences = Sequences::new(&released.unwrap().program(), None);
+    let findings = sequences.replay("1000 down-volumes").unwrap();
+    assert_says(
+        &findings.concat(),
+        &[
+            "a write to the archive exists on no host",
+            "SEQUENCES_REPLAY='1000 down-volumes'",
+        ],
+    );
+}
