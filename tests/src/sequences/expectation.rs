@@ -34,18 +34,14 @@ pub(super) enum State {
     Down,
 }
 
-/// A problem that `status` has to report until a command has succeeded for the whole project.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Trouble {
-    FailedDeploy,
-    Crash,
-}
-
 #[derive(Debug, Default)]
 pub(super) struct Expectation {
     /// A service is missing while nothing is promised for it, as after a failed deploy.
     pub(super) services: BTreeMap<Service, State>,
-    pub(super) trouble: Option<Trouble>,
+    /// Whether the last command that changed anything found its new version broken.
+    pub(super) has_failed_deploy: bool,
+    /// The services with a killed container that nothing has started since.
+    pub(super) crashed: BTreeSet<Service>,
     /// Lines of `status` that are already findings, without their numbers.
     false_alarms: BTreeSet<String>,
     /// The time of the last write that got no acknowledgement.
@@ -127,14 +123,14 @@ impl Expectation {
             .count();
         let is_as_intended =
             self.services.len() == Service::ALL.len() && [0, Service::ALL.len()].contains(&down);
-        if self.trouble.is_none() && !is_as_intended {
+        if self.problem().is_none() && !is_as_intended {
             return Vec::new();
         }
         let findings = settle(STATUS_DELAY, || {
             let outputs = Place::ALL.map(|place| status(hosts, place));
-            match self.trouble {
-                Some(trouble) if outputs.iter().all(|output| output.contains(QUIET)) => {
-                    let summary = format!("status is quiet after a {trouble:?}");
+            match self.problem() {
+                Some(problem) if outputs.iter().all(|output| output.contains(QUIET)) => {
+                    let summary = format!("status is quiet after {problem}");
                     vec![Finding::new(Invariant::Status, summary, &outputs[0])]
                 }
                 Some(_) => Vec::new(),
@@ -144,9 +140,18 @@ impl Expectation {
         self.false_alarms
             .extend(findings.iter().map(|finding| finding.summary.clone()));
         if !findings.is_empty() {
-            self.trouble = None;
+            self.has_failed_deploy = false;
+            self.crashed.clear();
         }
         findings
+    }
+
+    /// Returns a problem that `status` has to report.
+    fn problem(&self) -> Option<&'static str> {
+        if !self.crashed.is_empty() {
+            return Some("a crash");
+        }
+        self.has_failed_deploy.then_some("a failed deploy")
     }
 
     fn false_alarms_in(&self, outputs: &[String]) -> Vec<Finding> {

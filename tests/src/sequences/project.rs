@@ -250,6 +250,8 @@ fn compose_file(code: &Code, layout: &Layout, queue: &str) -> Value {
             entry["environment"]["BROKEN"] = json!("yes");
         }
     }
+    // With this policy, a restart of Docker also starts a stopped container.
+    file["services"]["db"]["restart"] = json!("always");
     if layout.has_named_journal {
         file["services"]["db"]["volumes"][1] = json!("journal:/journal");
         file["volumes"]["journal"] = json!({});

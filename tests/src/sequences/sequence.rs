@@ -13,13 +13,13 @@ use self::{checkouts::Checkouts, fixes::Failure};
 use super::{
     command::{Action, Checkout, Command, EXIT_UNHEALTHY, Interruption, Variables},
     events::{Crash, DataPath, Event, Situation},
-    expectation::{Expectation, State, Trouble, settle},
+    expectation::{Expectation, State, settle},
     findings::{Finding, Invariant, Outcome, Step},
     hosts::Hosts,
     project::{Layout, Place, Service},
     writes::Store,
 };
-use crate::{SETTLED, faults::Random};
+use crate::faults::Random;
 
 /// The start of every value of the secret.
 const SECRET: &str = "hidden-password-";
@@ -27,6 +27,9 @@ const SECRET: &str = "hidden-password-";
 const UNCHANGED: &str = "nothing was changed";
 /// The number of steps in a deploy of `web`, roughly.
 const DEPLOY_STEPS: usize = 11;
+
+/// The time in which containers have to work when Docker starts them, without a deploy.
+const DOCKER_START_DELAY: Duration = Duration::from_secs(30);
 
 /// The result of a command.
 struct Ending {
@@ -50,6 +53,8 @@ pub(super) struct Sequence<'run, 'lab> {
     steps: Vec<Step>,
     findings: Vec<Finding>,
     needed_fix: bool,
+    /// The time that the containers of the current step get to start. A command has promised its result by the time it exits.
+    start_delay: Duration,
     transcript: String,
 }
 
@@ -78,6 +83,7 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
             steps: Vec::new(),
             findings: Vec::new(),
             needed_fix: false,
+            start_delay: Duration::ZERO,
             transcript: String::new(),
         };
         sequence.step(Event::Deploy);
@@ -101,11 +107,8 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
         self.cause(event, failure);
 
         self.check_writes();
-        // A command has promised its result by the time it exits, but Docker starts containers at its own pace.
-        self.check_containers(match event {
-            Event::RestartDocker | Event::FollowAdvice => SETTLED / 2,
-            _ => Duration::ZERO,
-        });
+        let delay = mem::take(&mut self.start_delay);
+        self.check_containers(delay);
         let findings = self.expectation.check_status(self.hosts);
         self.findings.extend(findings);
         self.expectation.write(self.hosts, &self.stores);
@@ -184,7 +187,12 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
                 }
             }
             Event::Crash(Crash::Container(service)) => return self.crash(service),
-            Event::RestartDocker => return self.hosts.restart_docker(),
+            Event::RestartDocker => {
+                self.start_delay = DOCKER_START_DELAY;
+                // Its restart policy is `always`.
+                self.expectation.crashed.remove(&Service::Db);
+                return self.hosts.restart_docker();
+            }
             Event::Prune => {
                 for place in Place::ALL {
                     self.run_on_host(place, "docker system prune --force");
@@ -206,12 +214,11 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
         };
         self.run_on_host(container.place, &format!("docker kill {}", container.id));
         if let Some(state) = self.expectation.services.remove(&service) {
-            let trouble = self.expectation.trouble.replace(Trouble::Crash);
+            self.expectation.crashed.insert(service);
             self.failure = Some(Failure::Crash {
                 service,
                 place: container.place,
                 state,
-                earlier_trouble: trouble,
             });
         }
     }
@@ -256,7 +263,12 @@ impl<'run, 'lab> Sequence<'run, 'lab> {
             placement: self.checkouts.layout.placement,
         };
         let expectation = &mut self.expectation;
-        expectation.trouble = (ending.code == EXIT_UNHEALTHY).then_some(Trouble::FailedDeploy);
+        expectation.has_failed_deploy = ending.code == EXIT_UNHEALTHY;
+        if command.action == Action::UpWeb {
+            expectation.crashed.remove(&Service::Web);
+        } else {
+            expectation.crashed.clear();
+        }
         match command.action {
             _ if ending.code != 0 => expectation.services.clear(),
             Action::Up => {

@@ -2,11 +2,11 @@
 
 use std::collections::BTreeMap;
 
-use super::{Ending, Sequence, UNCHANGED};
+use super::{DOCKER_START_DELAY, Ending, Sequence, UNCHANGED};
 use crate::sequences::{
     advice::{Advice, Fix},
     command::{Action, Command, Variables},
-    expectation::{State, Trouble},
+    expectation::State,
     findings::{Invariant, without_numbers},
     project::{BASE_IMAGE, Place, Service},
     writes::Store,
@@ -24,7 +24,6 @@ pub(super) enum Failure {
         service: Service,
         place: Place,
         state: State,
-        earlier_trouble: Option<Trouble>,
     },
 }
 
@@ -87,7 +86,6 @@ impl Sequence<'_, '_> {
                 service,
                 place,
                 state,
-                earlier_trouble,
             }) => {
                 let output =
                     self.run_on_host(place, &format!("sidecar explain shop/{}", service.name()));
@@ -107,7 +105,8 @@ impl Sequence<'_, '_> {
                             advice.command("docker start ").unwrap_or_default(),
                         );
                         self.expectation.services.insert(service, state);
-                        self.expectation.trouble = earlier_trouble;
+                        self.expectation.crashed.remove(&service);
+                        self.start_delay = DOCKER_START_DELAY;
                     }
                     (fix, advice) => {
                         let mut command = Command::new(Action::Up);
