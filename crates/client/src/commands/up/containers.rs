@@ -70,7 +70,7 @@ pub struct ExecOptions {
     /// Keep stdin open, which is the default.
     #[arg(short, long)]
     interactive: bool,
-    /// Allocate a TTY if stdin is a terminal.
+    /// Allocate a TTY if stdin and stdout are terminals, which is the default.
     #[arg(short, long, overrides_with = "no_tty")]
     tty: bool,
     /// Do not allocate a TTY; the default unless stdin and stdout are terminals.
@@ -185,8 +185,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         ))
     })?;
 
-    let has_terminal =
-        !options.no_tty && io::stdin().is_terminal() && (options.tty || io::stdout().is_terminal());
+    // Even with `--tty`: a terminal rewrites line endings, which corrupts a redirected backup.
+    let has_terminal = !options.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
     let mut docker = vec![
         "exec".to_owned(),
         "--interactive".to_owned(),
