@@ -20,6 +20,7 @@ use super::{
     content::{self, Content},
     manifest::Manifest,
     root::{self, Root, content_of},
+    sqlite::DatabaseUse,
     tree::{OWN_DIRECTORY, at},
 };
 
@@ -231,13 +232,17 @@ impl Directory {
             if found.as_ref() == *wanted || found.is_some_and(|found| !change.knows(&found.id)) {
                 continue;
             }
-            match wanted {
-                Some(wanted) => root.put(
+            match (
+                wanted,
+                self.database_use(&change.path, &self.record.manifest),
+            ) {
+                (_, DatabaseUse::Written) | (None, DatabaseUse::Opened) => {}
+                (Some(wanted), _) => root.put(
                     &change.path,
                     &mut root::open(&source(&change.path, wanted))?,
                     wanted.mode,
                 )?,
-                None => root.remove(&change.path)?,
+                (None, DatabaseUse::None) => root.remove(&change.path)?,
             }
         }
         // Prisma, for one, takes an empty directory for a broken migration.
@@ -247,6 +252,23 @@ impl Directory {
             }
         }
         Ok(())
+    }
+
+    /// Whether a file is unchanged since it was sent, or equals the one in the `next` manifest.
+    pub(super) fn is_from_checkout(&self, path: &str, next: &Manifest) -> bool {
+        let Ok(Some(found)) = content_of(&self.root.join(path)) else {
+            return false;
+        };
+        self.record.was_sent(path, &found)
+            || next
+                .entry(path)
+                .is_some_and(|new| new.content.id == found.id)
+    }
+
+    pub(super) fn database_use(&self, path: &str, next: &Manifest) -> DatabaseUse {
+        DatabaseUse::of(&self.root, path, |journal| {
+            self.is_from_checkout(journal, next)
+        })
     }
 
     pub(super) fn store(&self, content: &Content, source: &Path) -> io::Result<()> {

@@ -16,6 +16,7 @@ pub mod privileged;
 mod root;
 mod rule;
 pub mod scratch;
+mod sqlite;
 #[cfg(test)]
 mod tests;
 pub mod tree;

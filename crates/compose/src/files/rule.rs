@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use super::{
     content::{Content, EXECUTABLE, LINK},
     manifest::Entry,
+    sqlite::DatabaseUse,
     tree::is_placeholder,
 };
 
@@ -22,6 +23,9 @@ pub(super) struct Case<'a> {
     /// Whether a run has sent what was found, or has been allowed to replace it.
     pub(super) was_sent: bool,
     pub(super) is_included: bool,
+    pub(super) database_use: DatabaseUse,
+    /// Whether any container can write to the file, even through a mount of source code.
+    pub(super) is_mounted_read_write: bool,
     /// A service that mounts this very file without `:ro`.
     pub(super) file_writer: Option<&'a str>,
     pub(super) writable: Option<Writable<'a>>,
@@ -92,6 +96,9 @@ impl Case<'_> {
         if wanted.as_ref() == self.found {
             return (Verdict::Keep, None);
         }
+        if let Some(problem) = self.risk_to_live_data() {
+            return (Verdict::Keep, Some(problem.into()));
+        }
         let is_lost = |found: &&Content| wanted.as_ref().is_none_or(|wanted| wanted.id != found.id);
         let Some(found) = self
             .found
@@ -115,6 +122,29 @@ impl Case<'_> {
             }
         }
         (Verdict::Put(wanted), self.loss(found))
+    }
+
+    /// Protects a file that a service uses for data. A copy in Git does not make it disposable.
+    fn risk_to_live_data(&self) -> Option<Problem> {
+        let path = self.path;
+        if self.new.is_some() {
+            return (self.database_use == DatabaseUse::Written).then(|| {
+                Problem::failed(PART, format!("{path} would be replaced"))
+                    .because("it is a SQLite database with recent writes on the host")
+                    .fix("to keep the host's version, list it under `exclude` in sidecar.yaml")
+            });
+        }
+        let cause = if self.database_use != DatabaseUse::None {
+            "it is a SQLite database in use"
+        } else if self.is_mounted_read_write && !self.was_sent {
+            "it was changed there"
+        } else {
+            return None;
+        };
+        let what = format!("{path} is no longer uploaded, but stays on the host");
+        Some(Problem::warning(PART, what).because(cause).fix(
+            "if it is data, list it under `exclude` in sidecar.yaml; otherwise delete it on the host",
+        ))
     }
 
     fn kept_as_data(&self, service: &str) -> Problem {

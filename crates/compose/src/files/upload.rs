@@ -249,6 +249,8 @@ impl Upload {
                     .as_ref()
                     .is_some_and(|found| self.directory.record.was_sent(path, found)),
                 is_included: self.manifest.includes(path),
+                database_use: self.directory.database_use(path, &self.manifest),
+                is_mounted_read_write: users().any(|mount| mount.may_be_empty),
                 file_writer: users()
                     .find(|mount| mount.may_be_empty && mount.path == *path)
                     .map(|mount| &*mount.service),
@@ -469,16 +471,7 @@ impl Upload {
 
     /// Whether a path has nothing but files of the project, as they were or will be sent.
     pub fn has_only_project(&self, path: &str) -> bool {
-        let is_unwritten = |file: &str| {
-            let Ok(Some(found)) = content_of(&self.directory.root.join(file)) else {
-                return false;
-            };
-            self.directory.record.was_sent(file, &found)
-                || self
-                    .manifest
-                    .entry(file)
-                    .is_some_and(|new| new.content.id == found.id)
-        };
+        let is_unwritten = |file: &str| self.directory.is_from_checkout(file, &self.manifest);
         self.other_file(path, |_| true, is_unwritten).is_none()
     }
 

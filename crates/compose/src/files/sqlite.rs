@@ -1,0 +1,46 @@
+//! Recognises a SQLite database that is in use. Its latest writes may exist only in a journal beside
+//! it, so an unchanged checksum does not prove that the database is still the one that was sent.
+
+use std::path::Path;
+
+/// Suffixes of the files that hold writes.
+const JOURNALS: [&str; 2] = ["-wal", "-journal"];
+/// Suffix of the index of a write-ahead log, which readers create too.
+const INDEX: &str = "-shm";
+
+/// What the files beside a path show about its use as a database.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum DatabaseUse {
+    None,
+    Opened,
+    Written,
+}
+
+impl DatabaseUse {
+    /// Inspects the database that `path` is, or belongs to. Journals that came from the checkout
+    /// show no use on this host.
+    pub(super) fn of(root: &Path, path: &str, is_from_checkout: impl Fn(&str) -> bool) -> Self {
+        let suffixes = || JOURNALS.into_iter().chain([INDEX]);
+        let database = suffixes()
+            .find_map(|suffix| path.strip_suffix(suffix))
+            .unwrap_or(path);
+        let shown_by = |suffix| {
+            let name = format!("{database}{suffix}");
+            match root.join(&name).symlink_metadata() {
+                Ok(file)
+                    if file.is_file()
+                        && root.join(database).is_file()
+                        && !is_from_checkout(&name) =>
+                {
+                    if suffix == INDEX || file.len() == 0 {
+                        Self::Opened
+                    } else {
+                        Self::Written
+                    }
+                }
+                _ => Self::None,
+            }
+        };
+        suffixes().map(shown_by).max().unwrap_or(Self::None)
+    }
+}
