@@ -2,23 +2,24 @@
 
 use std::path::Path;
 
-use docker::{DockerClient, EngineError};
+use docker::DockerClient;
 use problem::{Error, Problem, Severity};
 
 use crate::{
     console::Console,
     data::{
         hazards::{NewTarget, redirected},
-        local::may_have_data,
+        local::{may_have_data, present_records},
     },
+    engine::{image, volumes::has_files_in},
     options::DeployOptions,
     plan::Plan,
-    project::{Files, MountRecord, Project, container::path_variables, contents::archive_has_data},
+    project::{Files, MountRecord, Project, container::path_variables},
     rules::{FailedCheck, data::redirected_by_image},
 };
 
 /// The variables such as `PGDATA` that the next container of a service gets from its image.
-pub async fn data_variables(
+async fn image_variables(
     docker: &DockerClient,
     project: &Project,
     name: &str,
@@ -28,6 +29,20 @@ pub async fn data_variables(
     };
     let mut variables = path_variables(image.environment());
     variables.retain(|(variable, _)| !project.services[name].environment.contains_key(variable));
+    variables
+}
+
+/// The variables such as `PGDATA` of a service's next container, from its image and the Compose file.
+pub async fn data_variables(
+    docker: &DockerClient,
+    project: &Project,
+    name: &str,
+) -> Vec<(String, String)> {
+    let environment = project.services[name].environment.iter();
+    let entries =
+        environment.filter_map(|(variable, value)| Some(format!("{variable}={}", value.as_str()?)));
+    let mut variables = path_variables(&Vec::from_iter(entries));
+    variables.extend(image_variables(docker, project, name).await);
     variables
 }
 
@@ -56,20 +71,21 @@ pub async fn enforce(
 }
 
 async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<FailedCheck> {
-    let container = plan
-        .service_container(name)
-        .filter(|own| !own.path_variables.is_empty())?;
-    let (project, service) = (plan.project, &plan.project.services[name]);
-    let has_files = async |path: &str| match docker.archive(&container.id, path).await {
-        Ok(archive) => archive_has_data(archive).await.unwrap_or(true),
-        Err(error) => !matches!(error, EngineError::NotFound { .. }),
+    let Some(container) = plan.last_container(name) else {
+        return unverified_path(docker, plan, name).await;
     };
+    if container.path_variables.is_empty() {
+        return None;
+    }
+    let project = plan.project;
+    let service = &project.services[name];
+    let has_files = async |path: &str| has_files_at(docker, plan, &container.records, path).await;
     // Another volume is a matter for the other checks.
     let keeps_data = |record: &&MountRecord| {
         project.scan.of(Some(&record.source)).files == Files::Data
             && project.next_source(name, record).as_ref() == Some(&record.source)
     };
-    for (variable, new) in data_variables(docker, project, name).await {
+    for (variable, new) in image_variables(docker, project, name).await {
         let Some((_, old)) = container
             .path_variables
             .iter()
@@ -102,4 +118,56 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
         }
     }
     None
+}
+
+/// Warns if a service has data, but none of its variables leads to it. Their earlier values are
+/// unknown if plain Compose or version 0.7.0 has removed the container.
+async fn unverified_path(
+    docker: &DockerClient,
+    plan: &Plan<'_>,
+    name: &str,
+) -> Option<FailedCheck> {
+    let records = present_records(plan, name);
+    let filled = records
+        .iter()
+        .find(|record| plan.project.scan.of(Some(&record.source)).files == Files::Data)?;
+    let variables = data_variables(docker, plan.project, name).await;
+    for (_, path) in &variables {
+        if has_files_at(docker, plan, &records, path).await {
+            return None;
+        }
+    }
+    let (variable, path) = variables.first()?;
+    let problem = Problem::warning(
+        "data",
+        format!("{name} may start without its data in {}", filled.source),
+    )
+    .because(format!(
+        "{variable}={path} leads to none of it, and the previous value was not recorded"
+    ))
+    .fix(format!(
+        "if {variable} has changed, restore its previous value; the files are kept"
+    ));
+    Some(FailedCheck::data_at_risk(name, problem))
+}
+
+/// Whether these mounts have files at a path of their container. An unreadable mount counts as filled.
+async fn has_files_at(
+    docker: &DockerClient,
+    plan: &Plan<'_>,
+    mounts: &[MountRecord],
+    path: &str,
+) -> bool {
+    let around = mounts
+        .iter()
+        .filter_map(|mount| Some((mount, Path::new(path).strip_prefix(&mount.path).ok()?)));
+    let Some((innermost, rest)) = around.max_by_key(|(mount, _)| mount.path.len()) else {
+        return false;
+    };
+    // Mounting a missing source would create it.
+    if !plan.project.scan.of(Some(&innermost.source)).is_filled() {
+        return false;
+    }
+    image::provide(docker).await.is_err()
+        || has_files_in(docker, &innermost.source, rest).await != Ok(false)
 }

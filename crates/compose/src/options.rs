@@ -37,6 +37,8 @@ pub struct Stage {
     pub subjects: Vec<String>,
     /// The IDs of containers that restart with a dependency, or by `--recreate`. A single stage cannot see these reasons.
     pub restarted: Vec<String>,
+    /// Whether the run skips no host of sidecar.yaml.
+    pub covers_all_hosts: bool,
     /// Set on the host: whether its agent has recorded the goal of the deploy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,

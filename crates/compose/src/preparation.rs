@@ -22,6 +22,7 @@ use crate::{
     },
     deploy::DockerEngine,
     engine::{self, Store, store, volumes},
+    errors::Context as _,
     files::{Directory, Manifest},
     options::DeployOptions,
     override_file::{
@@ -364,6 +365,15 @@ impl Facts {
             sent.adopt_copies(&plan.placement.services)?;
         }
         self.source.target.replace_with(draft)?;
+        for (container, policy) in plan.resumed_containers() {
+            let restored = self
+                .source
+                .docker
+                .set_restart_policy(&container.id, &policy)
+                .await;
+            let what = format!("cannot restore the restart policy of {}", container.name);
+            self.console.warn_if_failed(restored.context(what));
+        }
         // A build may have added to the store since the facts were gathered.
         let store = Store::open(&self.source.docker, &plan.project.name).await;
         let save = async { store?.save(plan, &self.source.files.of_user[0]).await };

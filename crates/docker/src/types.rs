@@ -16,6 +16,7 @@ mod last_run;
 mod log;
 mod mount;
 mod network;
+mod restart_policy;
 mod state;
 #[cfg(test)]
 mod tests;
@@ -32,8 +33,9 @@ pub use self::{
     info::{EngineKind, Info},
     inspection::{EngineHealth, Inspected, PortBinding},
     last_run::LastRun,
-    mount::{ContainerMount, is_for_logs_or_sockets, is_scratch_path},
+    mount::{ContainerMount, is_anonymous_volume, is_for_logs_or_sockets, is_scratch_path},
     network::{Network, Pool},
+    restart_policy::RestartPolicy,
     state::{ContainerState, HealthState},
     volume::Volume,
 };

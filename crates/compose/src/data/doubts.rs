@@ -25,7 +25,8 @@ pub fn doubts(plan: &Plan<'_>) -> Vec<FailedCheck> {
         let doubt = if !plan.local.contains(name.as_str()) {
             unexplained_files(plan, name)
         } else if plan.previous.services.contains(name) {
-            second_replica(plan, name)
+            deleted_anonymous_volume(plan, name)
+                .or_else(|| second_replica(plan, name))
                 .or_else(|| logs_left_behind(plan, name))
                 .or_else(|| changed_mount(plan, name))
         } else {
@@ -37,6 +38,24 @@ pub fn doubts(plan: &Plan<'_>) -> Vec<FailedCheck> {
         Some(FailedCheck::data_at_risk(name, doubt?))
     });
     doubts.collect()
+}
+
+/// `docker volume prune` deletes such a volume once its container is gone.
+fn deleted_anonymous_volume(plan: &Plan<'_>, name: &str) -> Option<Problem> {
+    let mut records = plan.removed_container(name)?.records.iter();
+    let record = records.find(|record| {
+        record.source.is_anonymous()
+            && plan.project.scan.of(Some(&record.source)).files == Files::Missing
+    })?;
+    let problem = Problem::warning(
+        DATA_PART,
+        format!("{name} starts without data in {}", record.path),
+    );
+    Some(
+        problem
+            .because("its anonymous volume was deleted after `sidecar down`")
+            .fix("restore a backup if you need that data"),
+    )
 }
 
 fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
@@ -78,18 +97,23 @@ fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 
 fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mount = lost_mount(plan, name).filter(|_| remote_data(plan, name).is_none())?;
-    let foreign = plan
-        .project
-        .scan
-        .foreign_mounts
-        .iter()
-        .find(|(_, record)| record.service == name);
+    let scan = &plan.project.scan;
+    let foreign = scan.foreign_mounts.iter().find(|(container, record)| {
+        record.service == name
+            && scan.similar_containers.contains(container)
+            && mount.is_named_like(&record.source)
+    });
+    // In `sidecar up`, each host looks into its own directories.
+    let has_unchecked_host = match &plan.stage {
+        Some(stage) => !stage.covers_all_hosts,
+        None => plan.cluster.other_inventories().next().is_some(),
+    };
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
         (Some((container, record)), _) => format!(
             "the container {container} uses {}, but belongs to a project with another name",
             record.source
         ),
-        (_, []) if mount.is_bind() => {
+        (_, []) if mount.is_bind() && has_unchecked_host => {
             "no earlier data was found, but sidecar cannot find bind mounts after `docker compose \
              down`"
                 .to_owned()

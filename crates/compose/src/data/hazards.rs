@@ -13,7 +13,7 @@ use docker::is_for_logs_or_sockets;
 
 use super::{
     homes::{has_handed_over, was_home},
-    local::{is_borrowed, lost_mount, may_have_data, present_records, was_used},
+    local::{is_borrowed, is_detached, lost_mount, may_have_data, present_records, was_used},
     remote::{RemoteData, remote_data},
 };
 use crate::{
@@ -56,7 +56,7 @@ pub(crate) enum Hazard<'a> {
         gap: Gap,
     },
     /// It keeps its mounts, but a variable or link with this title no longer leads to the data at `path`.
-    Redirection { title: String, path: &'a str },
+    Redirection { title: String, path: String },
     /// It leaves this host, which has data in the mount source with this title.
     Departure(String),
     /// It begins to write to the mount source of a container that keeps running.
@@ -143,7 +143,8 @@ pub(crate) fn find<'a>(
                 );
             }
         }
-        hazards.extend(container.and_then(|container| redirection(plan, container)));
+        let last = container.or_else(|| plan.removed_container(name));
+        hazards.extend(last.and_then(|container| redirection(plan, container)));
         hazards.extend(second_writer(plan, name, containers));
     }
     hazards
@@ -206,9 +207,11 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
 }
 
 fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Hazard<'a>> {
-    let (scan, to) = (&plan.project.scan, plan.project.next_source(name, &from));
+    let scan = &plan.project.scan;
+    let mut to = plan.project.next_source(name, &from);
+    to.take_if(|to| *to == from.source && is_detached(plan, &from));
     let copy = scan.of(to.as_ref());
-    let container = plan.container(&from.service);
+    let container = plan.last_container(&from.service);
     let is_running = container.is_some_and(|container| container.is_running);
     let is_at_stake = match scan.of(Some(&from.source)).files {
         _ if to.as_ref() == Some(&from.source) || is_for_logs_or_sockets(&from.path) => false,
@@ -231,7 +234,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Haza
     is_at_stake.then_some(Hazard::Relocation { from, to, gap })
 }
 
-fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Hazard<'a>> {
+fn redirection<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard<'a>> {
     let (project, service) = (plan.project, &plan.project.services[&container.service]);
     for record in &container.records {
         let files = project.scan.of(Some(&record.source)).files;
@@ -240,7 +243,7 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
         if let Some(mount) = relinked.filter(|mount| !is_named_for_logs(mount.source.as_ref())) {
             return Some(Hazard::Redirection {
                 title: mount.title(),
-                path: &record.path,
+                path: record.path.clone(),
             });
         }
         for (variable, path) in &container.path_variables {
@@ -253,7 +256,7 @@ fn redirection<'a>(plan: &Plan<'a>, container: &'a LocalContainer) -> Option<Haz
             if is_changed && files == Files::Data {
                 return Some(Hazard::Redirection {
                     title: variable.clone(),
-                    path,
+                    path: path.clone(),
                 });
             }
         }

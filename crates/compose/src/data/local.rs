@@ -40,7 +40,18 @@ impl Project {
 pub fn present_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
     let present = plan.records.iter().filter(|record| !record.is_former);
     let own = present.filter(|record| record.service == name || succeeds(plan, name, record));
-    own.cloned().chain(spare_volume(plan, name)).collect()
+    let matters = |record: &&MountRecord| {
+        !is_detached(plan, record) || plan.project.scan.of(Some(&record.source)).is_filled()
+    };
+    own.filter(matters)
+        .cloned()
+        .chain(spare_volume(plan, name))
+        .collect()
+}
+
+/// Whether an anonymous volume has lost its container, so that Compose will not mount it again.
+pub(crate) fn is_detached(plan: &Plan<'_>, record: &MountRecord) -> bool {
+    record.source.is_anonymous() && plan.removed_container(&record.service).is_some()
 }
 
 /// Whether a new service looks like a removed one under another name.
@@ -49,7 +60,7 @@ fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let is_new = !plan.previous.services.contains(name)
         && !plan.previous.stand_ins.contains_key(name)
         && !plan.runs_elsewhere(name);
-    let orphan = plan.container(&record.service);
+    let orphan = plan.last_container(&record.service);
     let removed = Removed {
         path: &record.path,
         image: orphan.and_then(|orphan| orphan.image.as_deref()),
@@ -124,7 +135,33 @@ pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
         let is_kept = container.is_some_and(|own| {
             own.is_running || (mount.is_anonymous() && own.anonymous_volume.is_some())
         });
-        !plan.project.contents(mount).is_filled() && !is_kept && mount.role != Role::Logs
+        !plan.project.contents(mount).is_filled()
+            && !is_kept
+            && mount.role != Role::Logs
+            && !was_left_empty(plan, name, mount)
+    })
+}
+
+/// Whether an empty mount is as `sidecar down` left it, rather than deleted or recreated since.
+fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
+    let mut saved = plan
+        .previous
+        .saved_containers
+        .iter()
+        .filter(|saved| saved.service == name);
+    saved.any(|saved| {
+        let Some(record) = saved
+            .records
+            .iter()
+            .find(|record| mount.is_at(&record.path))
+        else {
+            return false;
+        };
+        let contents = plan.project.scan.of(Some(&record.source));
+        match record.source {
+            MountSource::Path(_) => saved.empty_binds.contains(&record.source),
+            _ => contents.files == Files::None && contents.made <= saved.last_run,
+        }
     })
 }
 
@@ -172,6 +209,11 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
         .take(surplus)
         .for_each(drop);
     plan.placement.records = records;
+    let mut saved = plan.previous.saved_containers.clone();
+    saved.retain(|saved| {
+        plan.local.contains(&*saved.service) && !saved.is_outdated(plan.containers)
+    });
+    plan.placement.saved_containers = saved;
 }
 
 /// Whether the rule applies to a service. Jobs and tools have no callers.
@@ -181,9 +223,10 @@ pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
         && !plan.tools.contains(name)
 }
 
-/// Whether the files in the mount of an inactive service are those of an active one.
+/// Whether the files in a mount belong to others: to the host, or, if the service is inactive, to an active one.
 pub(super) fn is_borrowed(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
     let active = plan.names().filter(|other| plan.is_active(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());
-    !plan.is_active(name) && mounts.any(|theirs| plan.project.are_split(mount, theirs))
+    mount.is_temporary_directory()
+        || (!plan.is_active(name) && mounts.any(|theirs| plan.project.are_split(mount, theirs)))
 }

@@ -9,7 +9,7 @@ use problem::{Problem, shell_word};
 use super::{
     hazards::{Gap, Hazard},
     homes::{has_handed_over, has_outdated_copy, has_working_copy, was_home},
-    local::{present_records, was_used},
+    local::{is_detached, present_records, was_used},
     remote::RemoteData,
 };
 use crate::{
@@ -38,7 +38,7 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
             }
         }
         Hazard::Relocation { from, to, gap } => relocation(plan, name, &from, to, gap),
-        Hazard::Redirection { title, path } => redirection(plan, name, &title, path),
+        Hazard::Redirection { title, path } => redirection(plan, name, &title, &path),
         Hazard::Departure(source) => departure(plan, name, &source),
         Hazard::SecondWriter { container, record } => second_writer(plan, name, container, record),
         Hazard::LostHome(mount) => lost_home(plan, name, mount),
@@ -234,7 +234,9 @@ fn relocation(
         earlier_name(name, service)
     );
     let problem = Problem::failed(PART, what);
-    let problem = if let Some(to) = &to {
+    let problem = if is_detached(plan, from) && gap == Gap::Empty {
+        detached_volume(plan, problem, from, to.as_ref())
+    } else if let Some(to) = &to {
         let (copy, otherwise) = match gap {
             Gap::Empty => (format!("copy the data into {to}"), "to start empty"),
             _ => (
@@ -270,6 +272,35 @@ fn relocation(
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
     FailedCheck::new(Code::Relocation, [name, &source.to_string(), &new], problem)
+}
+
+/// Explains how to recover an anonymous volume whose container is gone.
+fn detached_volume(
+    plan: &Plan<'_>,
+    problem: Problem,
+    from: &MountRecord,
+    to: Option<&MountSource>,
+) -> Problem {
+    let path = &from.path;
+    let problem = problem.because(format!(
+        "the container that had it at {path} was removed after `sidecar down`"
+    ));
+    let Some(to) = to else {
+        return problem.fix(format!(
+            "to keep the data, mount a named volume at {path}, and the next run shows how to fill \
+             it; to start empty, use --force"
+        ));
+    };
+    problem
+        .fix(format!(
+            "to start empty, use --force; to keep the data, run this on {}",
+            plan.cluster.hostname
+        ))
+        .run(format!(
+            "docker run --rm -v {}:/from:ro -v {}:/to busybox cp -a /from/. /to",
+            from.source.name(),
+            shell_word(&to.name())
+        ))
 }
 
 fn redirection(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCheck {

@@ -18,7 +18,7 @@ use crate::{
     errors::{Context as _, program_error},
     plan::{Placement, Plan, links::called_stand_in},
     programs::process::TIMEOUT,
-    project::{LocalContainer, MountSource, Project},
+    project::{LocalContainer, MountSource, Project, SavedContainer},
 };
 
 /// The volumes with placements for one project.
@@ -99,6 +99,23 @@ impl Store {
         self.replace(&placement.project, body).await
     }
 
+    /// Adds containers to the stored placement, in place of earlier ones of their services. Does
+    /// nothing for a project of plain Compose.
+    pub async fn save_containers(&self, containers: Vec<SavedContainer>) -> Result<(), Error> {
+        let (Some(mut placement), Some(earlier)) = (self.placement()?, self.body()) else {
+            return Ok(());
+        };
+        let saved = &mut placement.saved_containers;
+        saved.retain(|old| containers.iter().all(|new| new.service != old.service));
+        saved.extend(containers);
+        let body = ChoiceBody {
+            decisions: json!(placement),
+            data: data_services(&placement),
+            ..earlier.clone()
+        };
+        self.replace(&placement.project, body).await
+    }
+
     /// The new volume exists before the old ones go.
     pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Error> {
         let body = Some(body);
@@ -175,8 +192,13 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
 pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
     let present = placement.records.iter().filter(|record| !record.is_former);
     let services = present.map(|record| {
+        let saved = placement
+            .saved_containers
+            .iter()
+            .filter(|saved| saved.service == record.service);
         let mut service = DataService {
             service: record.service.clone(),
+            last_run: saved.filter_map(|saved| saved.last_run).max(),
             ..DataService::default()
         };
         match record.source {

@@ -1,10 +1,17 @@
 //! The scan of the volumes and directories of a project on this host.
 
-use std::{collections::BTreeSet, time::SystemTime};
+use std::{
+    collections::BTreeSet,
+    path::{Path, PathBuf},
+    time::SystemTime,
+};
 
 use catalog::Timestamp;
-use discovery::docker::compose::PROJECT;
-use docker::{DockerClient, within};
+use discovery::docker::{
+    compose::{PROJECT, SERVICE},
+    project::STAND_IN,
+};
+use docker::{Container, DockerClient, EngineError, within};
 use problem::{Error, Problem};
 use serde_json::{Value, json};
 use tokio::time::timeout;
@@ -37,7 +44,11 @@ pub async fn find_data(
         contents: Vec::new(),
         log_directories: log_directories(project, &records),
         foreign_mounts: foreign_mounts(docker, project, chosen, containers).await,
+        similar_containers: Vec::new(),
     };
+    if !scan.foreign_mounts.is_empty() {
+        scan.similar_containers = similar_containers(docker, project).await;
+    }
     let mut doubtful = Vec::new();
     for source in sources(project, chosen, previous, &records) {
         match &source {
@@ -157,6 +168,30 @@ async fn foreign_mounts(
     foreign_mounts
 }
 
+/// Names the containers of the projects that may be this one under an earlier name: they have most
+/// of its services, and it has most of theirs.
+async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<String> {
+    let mut containers = engine::list_all(docker).await.unwrap_or_default();
+    containers.retain(|container| container.label(STAND_IN).is_none());
+    let services = project
+        .services
+        .iter()
+        .filter(|(_, service)| service.profiles.is_empty());
+    let own = BTreeSet::from_iter(services.map(|(name, _)| name.as_str()));
+    let is_similar = |container: &&Container| {
+        let siblings = containers
+            .iter()
+            .filter(|other| other.label(PROJECT) == container.label(PROJECT));
+        let theirs = BTreeSet::from_iter(siblings.filter_map(|other| other.label(SERVICE)));
+        2 * own.intersection(&theirs).count() > own.len().max(theirs.len())
+    };
+    containers
+        .iter()
+        .filter(is_similar)
+        .map(|container| container.display_name().to_owned())
+        .collect()
+}
+
 /// A next mount source that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
 /// later, and so is never read.
 fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], scan: &mut Scan) {
@@ -203,7 +238,7 @@ async fn scan_volumes(
     let mut has_image = false;
     for volume in &engine::list_volumes(docker, &[]).await? {
         let (name, shows_use) = (&volume.name, volume.label(PROJECT) == Some(project));
-        let source = match wanted.iter().find(|source| matches!(source, MountSource::Volume(other) | MountSource::Anonymous(other) if other == name)) {
+        let source = match wanted.iter().find(|source| source.volume() == Some(name)) {
             Some(source) => source.clone(),
             None if shows_use && seeks_spares => MountSource::Volume(name.to_owned()),
             None => continue,
@@ -245,15 +280,35 @@ async fn time_of_volume(docker: &DockerClient, name: &str) -> Option<Timestamp> 
     contents.made.or_else(|| created.parse().ok())
 }
 
-/// Only root can open the engine's files, but every user of the engine can copy from a container.
 async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, String> {
+    has_files_in(
+        docker,
+        &MountSource::Volume(volume.to_owned()),
+        Path::new(""),
+    )
+    .await
+}
+
+/// Whether an existing mount source has files at a relative path. Only root can open the engine's
+/// files, but every user of the engine can copy from a container.
+pub(crate) async fn has_files_in(
+    docker: &DockerClient,
+    source: &MountSource,
+    path: &Path,
+) -> Result<bool, String> {
+    let options = if source.volume().is_some() {
+        "ro,nocopy"
+    } else {
+        "ro"
+    };
     let settings = json!({
         "Image": image::NAME,
         "Cmd": [image::PROGRAM],
         "Labels": { "SidecarDiscover": "false" },
-        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{volume}:{MOUNT}:ro,nocopy")] },
+        "HostConfig": { "NetworkMode": "none", "Binds": [format!("{}:{MOUNT}:{options}", source.name())] },
     });
-    has_files_at(docker, settings, MOUNT, Volumes::Keep).await
+    let path = PathBuf::from_iter(Path::new(MOUNT).join(path).components());
+    has_files_at(docker, settings, &path.to_string_lossy(), Volumes::Keep).await
 }
 
 /// Whether a volume has files that a new one would lack. Docker fills a new volume with what the image has at `target`.
@@ -295,7 +350,10 @@ async fn has_files_at(
         .map_err(cause)?;
     // The copy ends at the first file.
     let copy = async {
-        let archive = docker.archive(&id, path).await.map_err(cause)?;
+        let archive = match docker.archive(&id, path).await {
+            Err(EngineError::NotFound { .. }) => return Ok(false),
+            archive => archive.map_err(cause)?,
+        };
         archive_has_data(archive)
             .await
             .map_err(|error| error.to_string())

@@ -1,5 +1,6 @@
 //! The existing containers of a plan, and the guessed settings that they keep. Pure.
 
+use docker::RestartPolicy;
 use net::linux::stand_in::port_text;
 
 use super::{Plan, placement::Guesses};
@@ -24,6 +25,49 @@ impl<'a> Plan<'a> {
     /// The newest container of a service, unless that is a stand-in.
     pub fn service_container(&self, name: &str) -> Option<&'a LocalContainer> {
         self.container(name).filter(|own| !own.is_stand_in)
+    }
+
+    /// The container of a service that was removed by `sidecar down` or after it.
+    pub(crate) fn removed_container(&self, name: &str) -> Option<&LocalContainer> {
+        self.removed_containers
+            .iter()
+            .find(|removed| removed.service == name)
+    }
+
+    /// The container that last ran a service on this host, even if it has been removed.
+    pub fn last_container(&self, name: &str) -> Option<&LocalContainer> {
+        self.service_container(name)
+            .or_else(|| self.removed_container(name))
+    }
+
+    /// The containers whose restart policy `sidecar down` has suspended, and that run after this
+    /// plan. Each comes with its original policy.
+    pub fn resumed_containers(&self) -> Vec<(&'a LocalContainer, RestartPolicy)> {
+        let mut resumed = Vec::new();
+        for name in &self.local {
+            let policy = self.project.services[*name].restart_policy();
+            let is_started = self
+                .stage
+                .as_ref()
+                .is_none_or(|stage| stage.subjects.iter().any(|subject| subject == name));
+            for container in self.containers_of(name).filter(|own| !own.is_stand_in) {
+                let was_taken_down = self
+                    .previous
+                    .saved_containers
+                    .iter()
+                    .any(|saved| saved.id == container.id);
+                // Without a record, a running container may have got its policy from `docker update`.
+                let is_resumed = if container.is_running {
+                    was_taken_down
+                } else {
+                    is_started
+                };
+                if is_resumed && policy.suspended().as_ref() == Some(&container.restart_policy) {
+                    resumed.push((container, policy.clone()));
+                }
+            }
+        }
+        resumed
     }
 
     /// The newest container of a service, if it keeps its role and its settings.

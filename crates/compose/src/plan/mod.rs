@@ -72,6 +72,8 @@ pub struct Plan<'a> {
     pub project: &'a Project,
     pub cluster: &'a ClusterFacts,
     pub containers: &'a [LocalContainer],
+    /// The containers that were removed by `sidecar down` or after it. They have only the saved fields.
+    removed_containers: Vec<LocalContainer>,
     /// The mount sources of data on this host before the plan.
     pub records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
@@ -133,6 +135,7 @@ impl<'a> Plan<'a> {
                 false => with_jobs(project, chosen.collect()),
             },
             containers,
+            removed_containers: previous.removed_containers(containers),
             records: records(Some(&previous), containers),
             tools: BTreeSet::new(),
             remote_tools: BTreeMap::new(),
@@ -382,8 +385,12 @@ pub(crate) fn records(
     let mut records = previous
         .map(|previous| previous.records.clone())
         .unwrap_or_default();
+    let removed = previous
+        .map(|previous| previous.removed_containers(containers))
+        .unwrap_or_default();
     for container in containers
         .iter()
+        .chain(&removed)
         .filter(|container| container.last_run.is_some())
     {
         container

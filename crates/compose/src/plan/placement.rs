@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEAD,
-    project::{MountRecord, MountSource},
+    project::{LocalContainer, MountRecord, SavedContainer},
     rules::CheckId,
 };
 
@@ -65,6 +65,9 @@ pub struct Placement {
     /// The mount sources of data on this host, present and former ones.
     #[serde(skip_serializing_if = "Vec::is_empty", rename = "usages")]
     pub(crate) records: Vec<MountRecord>,
+    /// The containers that `sidecar down` has stopped or removed, until their services run again.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub saved_containers: Vec<SavedContainer>,
     /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<CheckId>,
@@ -108,7 +111,16 @@ impl Placement {
 
     /// The placement after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
     pub fn after_teardown(mut self, remaining: &[Volume]) -> Self {
-        self.records.retain(|record| !matches!(&record.source, MountSource::Volume(name) if remaining.iter().all(|volume| volume.name != *name)));
+        let exists = |record: &MountRecord| {
+            record
+                .source
+                .volume()
+                .is_none_or(|name| remaining.iter().any(|volume| volume.name == name))
+        };
+        self.records.retain(exists);
+        for container in &mut self.saved_containers {
+            container.records.retain(exists);
+        }
         self.services.retain(|name| {
             self.records
                 .iter()
@@ -120,9 +132,21 @@ impl Placement {
             directory: self.directory,
             services: self.services,
             records: self.records,
+            saved_containers: self.saved_containers,
             profiles: Some(BTreeSet::new()),
             ..Self::default()
         }
+    }
+
+    /// The saved containers of the services that have none among the `present` ones.
+    pub(crate) fn removed_containers(&self, present: &[LocalContainer]) -> Vec<LocalContainer> {
+        let is_removed =
+            |saved: &&SavedContainer| present.iter().all(|other| other.service != saved.service);
+        self.saved_containers
+            .iter()
+            .filter(is_removed)
+            .map(SavedContainer::to_container)
+            .collect()
     }
 
     pub(crate) fn is_of_0_4_0(&self) -> bool {

@@ -16,7 +16,7 @@ use discovery::{
     },
     parse_switch,
 };
-use docker::{ContainerMount, ContainerState, Description, HealthState};
+use docker::{ContainerMount, ContainerState, Description, HealthState, RestartPolicy};
 use documents::selection::short_id;
 
 use super::mount::Role;
@@ -40,6 +40,7 @@ pub struct LocalContainer {
     pub exit_code: i64,
     /// Number of restarts by the engine.
     pub restarts: u64,
+    pub restart_policy: RestartPolicy,
     /// The state of its `healthcheck`.
     pub health: HealthState,
     /// Output of the last run of that check.
@@ -113,6 +114,7 @@ impl LocalContainer {
             status: state.status.clone(),
             exit_code: state.exit_code,
             restarts: container.restart_count,
+            restart_policy: container.restart_policy(),
             health: state.health.status,
             health_output: state.health.output().to_owned(),
             check_label: config.label("HealthCheck").map(str::to_owned),

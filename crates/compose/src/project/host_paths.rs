@@ -35,6 +35,18 @@ const SYSTEM_TREES: [&str; 8] = [
     "/var/lib/kubelet",
 ];
 
+/// Directories to which all programs of a host write.
+const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
+
+impl Mount {
+    /// Whether the source is the host's temporary directory, whose files say nothing about a service.
+    pub(crate) fn is_temporary_directory(&self) -> bool {
+        TEMPORARY_DIRECTORIES
+            .map(Path::new)
+            .contains(&Path::new(&self.source))
+    }
+}
+
 impl ComposeService {
     /// Whether one of its mounts describes the host. Certificates below `/etc` do not.
     pub fn shows_host(&self, mount: &Mount, project_directory: &Path) -> bool {

@@ -4,6 +4,7 @@ pub mod container;
 pub mod contents;
 mod host_paths;
 pub(crate) mod mount;
+mod saved_container;
 pub mod sections;
 mod sent_files;
 pub(crate) mod servers;
@@ -21,6 +22,7 @@ use discovery::{
     docker::project::{DATA, DIRECT, PORTS_MAX},
     parse_switch,
 };
+use docker::RestartPolicy;
 use routes::PortKey;
 use serde::Deserialize;
 use serde_json::{Map, Value};
@@ -28,6 +30,7 @@ use serde_json::{Map, Value};
 pub use self::{
     container::LocalContainer,
     mount::{Mount, Role},
+    saved_container::SavedContainer,
     storage::{Contents, Files, MountRecord, MountSource, Scan},
 };
 use self::{
@@ -470,6 +473,13 @@ impl ComposeService {
     /// Whether the engine restarts it even after a successful end, so that it is no single command.
     pub(crate) fn runs_forever(&self) -> bool {
         ["always", "unless-stopped"].contains(&&*self.restart)
+    }
+
+    pub(crate) fn restart_policy(&self) -> RestartPolicy {
+        match &self.deploy.restart_policy {
+            Some(policy) => policy.into(),
+            None => RestartPolicy::parse(&self.restart),
+        }
     }
 
     /// Number of containers that `up` leaves.

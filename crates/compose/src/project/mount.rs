@@ -108,6 +108,15 @@ impl Mount {
         Path::new(&self.target) == Path::new(path)
     }
 
+    /// Whether a copy of the project with another name or directory would have this source for it.
+    pub(crate) fn is_named_like(&self, source: &MountSource) -> bool {
+        match source {
+            MountSource::Volume(name) => name.ends_with(&format!("_{}", self.source)),
+            MountSource::Anonymous(_) => self.is_anonymous(),
+            MountSource::Path(path) => path.file_name() == Path::new(&self.source).file_name(),
+        }
+    }
+
     /// Whether it reaches a mount source through a symbolic link.
     pub(crate) fn is_link_to(&self, source: &MountSource) -> bool {
         self.real_source.as_ref() == Some(source)

@@ -3,7 +3,7 @@
 use std::{collections::HashMap, net::IpAddr, ops::Deref};
 
 use catalog::Protocol;
-use docker::{Exec, Pool};
+use docker::{Exec, Pool, RestartPolicy};
 use routes::PortKey;
 use serde::{
     Deserialize, Deserializer,
@@ -144,6 +144,29 @@ pub(crate) struct Healthcheck {
 pub(crate) struct Deploy {
     pub(crate) replicas: Option<i64>,
     pub(crate) update_config: UpdateConfig,
+    pub(crate) restart_policy: Option<DeployRestartPolicy>,
+}
+
+/// `deploy.restart_policy`, which takes precedence over `restart`.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct DeployRestartPolicy {
+    condition: String,
+    max_attempts: u64,
+}
+
+impl From<&DeployRestartPolicy> for RestartPolicy {
+    fn from(policy: &DeployRestartPolicy) -> Self {
+        let name = match policy.condition.as_str() {
+            "any" => "always",
+            "none" => "no",
+            name => name,
+        };
+        Self {
+            name: name.to_owned(),
+            maximum_retry_count: policy.max_attempts,
+        }
+    }
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -62,6 +62,8 @@ pub struct Scan {
     pub(crate) log_directories: Vec<MountSource>,
     /// The mount sources of running containers of other projects, each with the container's name.
     pub(crate) foreign_mounts: Vec<(String, MountRecord)>,
+    /// The names of the containers in other projects that have the same services as this one.
+    pub(crate) similar_containers: Vec<String>,
 }
 
 /// Adds a mount record, or makes a former one the present one again.
@@ -104,7 +106,23 @@ impl MountRecord {
 }
 
 impl MountSource {
-    pub(crate) fn is_anonymous(&self) -> bool {
+    /// The name of the volume in the engine; `None` for a bind mount.
+    pub fn volume(&self) -> Option<&str> {
+        match self {
+            Self::Volume(name) | Self::Anonymous(name) => Some(name),
+            Self::Path(_) => None,
+        }
+    }
+
+    /// The volume's name or the path, as `docker run --volume` takes it.
+    pub fn name(&self) -> String {
+        match self {
+            Self::Volume(name) | Self::Anonymous(name) => name.clone(),
+            Self::Path(path) => path.display().to_string(),
+        }
+    }
+
+    pub fn is_anonymous(&self) -> bool {
         matches!(self, Self::Anonymous(_))
     }
 }

@@ -104,7 +104,7 @@ pub fn redirected_by_image(service: &str, variable: &str, old: &str, new: &str) 
         true => format!(
             "its image sets {variable}={new}, but its volume is no longer mounted at that path"
         ),
-        false => format!("its data is in {old}, but its new image sets {variable}={new}"),
+        false => format!("its data is in {old}, but its new container would have {variable}={new}"),
     };
     let problem = Problem::failed(PART, format!("{service} would start without its data"))
         .because(cause)

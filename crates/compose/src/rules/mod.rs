@@ -4,6 +4,7 @@ mod advice;
 mod check;
 pub mod data;
 pub mod order;
+pub mod teardown;
 pub mod verification;
 
 pub use self::{

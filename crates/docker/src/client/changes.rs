@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use super::{DockerClient, container_path, image_path};
 use crate::{
+    RestartPolicy,
     error::EngineError,
     response::Response,
     transport::Content,
@@ -52,6 +53,18 @@ impl DockerClient {
     pub async fn rename(&self, id: &str, name: &str) -> Result<(), EngineError> {
         let path = container_path(id, &format!("/rename?name={}", percent_encoded(name)));
         self.post(&path, Content::None).await.map(drop)
+    }
+
+    /// Changes the restart policy of a container, running or not.
+    pub async fn set_restart_policy(
+        &self,
+        id: &str,
+        policy: &RestartPolicy,
+    ) -> Result<(), EngineError> {
+        let update = Content::Json(json!({ "RestartPolicy": policy }));
+        self.post(&container_path(id, "/update"), update)
+            .await
+            .map(drop)
     }
 
     /// Removes a container if it exists, running or not. Its volumes stay.

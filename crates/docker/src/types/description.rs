@@ -8,6 +8,7 @@ use serde_json::{Map, Value};
 use super::{
     container::{Labels, NetworkSettings},
     mount::ContainerMount,
+    restart_policy::RestartPolicy,
     state::{ContainerState, HealthState},
 };
 
@@ -102,6 +103,8 @@ pub(super) struct HostConfig {
     pub(super) publish_all_ports: Option<bool>,
     pub(super) network_mode: Option<String>,
     pub(super) auto_remove: Option<bool>,
+    #[serde(default)]
+    restart_policy: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -133,6 +136,10 @@ impl Description {
     pub fn published_ports(&self) -> impl Iterator<Item = (&str, &str)> {
         let bindings = self.host_config.bindings();
         bindings.map(|(port, binding)| (port, binding.host_port.as_deref().unwrap_or_default()))
+    }
+
+    pub fn restart_policy(&self) -> RestartPolicy {
+        RestartPolicy::deserialize(&self.host_config.restart_policy).unwrap_or_default()
     }
 
     pub fn has_host_network(&self) -> bool {

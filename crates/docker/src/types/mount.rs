@@ -37,8 +37,7 @@ impl ContainerMount {
 
     /// Whether it is a volume that the user has not named.
     pub fn is_anonymous(&self) -> bool {
-        self.name.len() == VOLUME_ID_DIGITS
-            && self.name.bytes().all(|byte| byte.is_ascii_hexdigit())
+        is_anonymous_volume(&self.name)
     }
 
     /// Whether it is a volume in which the container may store data.
@@ -51,6 +50,11 @@ impl ContainerMount {
     pub fn is_writable_bind(&self) -> bool {
         self.kind == "bind" && self.is_writable
     }
+}
+
+/// Whether the engine has chosen the name of a volume.
+pub fn is_anonymous_volume(name: &str) -> bool {
+    name.len() == VOLUME_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit())
 }
 
 /// Whether an anonymous volume at this path of a container is scratch space. Whoever names a volume wants to keep it.

@@ -12,8 +12,9 @@ use std::{
 
 use compose::{
     files::{Conflict, Manifest, Mount},
-    rules::{Action, Data, FailedCheck},
+    rules::{Action, Data, FailedCheck, teardown::Declarations},
 };
+use docker::is_anonymous_volume;
 use documents::deploys::ProjectRevision;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
@@ -96,6 +97,9 @@ pub enum Request {
     /// [`Teardown`].
     PlanTeardown {
         removes_volumes: bool,
+        /// The volumes in the checkout. Version 0.7.0 neither sends nor reads them.
+        #[serde(default)]
+        declarations: Option<Declarations>,
     },
     /// Stops and removes the containers of these services.
     RemoveServices(Vec<String>),
@@ -127,6 +131,8 @@ pub struct Description {
     pub directory: String,
     /// Whether only volumes are left of the project, as after a plain `down`. Then it may have run in another directory.
     pub was_taken_down: bool,
+    /// For a project without containers or a placement: another directory with its name and a Compose file.
+    pub unused_directory: Option<String>,
     /// The services of its last placement, or else those that plain Compose runs.
     pub services: Vec<String>,
     /// Of all projects, without stand-ins.
@@ -227,9 +233,8 @@ impl DataMount {
         !self.source.starts_with('/')
     }
 
-    /// Docker names an anonymous volume with 64 hex digits.
     pub(crate) fn is_anonymous(&self) -> bool {
-        self.source.len() == 64 && self.source.bytes().all(|byte| byte.is_ascii_hexdigit())
+        is_anonymous_volume(&self.source)
     }
 }
 
@@ -344,6 +349,8 @@ pub struct Teardown {
     pub stand_ins: usize,
     pub networks: Vec<String>,
     pub volumes: Vec<String>,
+    /// Where the services mount volumes.
+    pub mounts: Vec<DataMount>,
     /// The services whose home is forgotten, by their names in the cluster.
     pub homes: Vec<String>,
     /// The members that run a service of the project, or whose home would have to be forgotten.

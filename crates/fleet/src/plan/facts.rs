@@ -26,6 +26,10 @@ pub struct UpOptions {
 
 impl UpOptions {
     pub fn request(&self, stage: Stage) -> StageRequest {
+        let stage = Stage {
+            covers_all_hosts: self.skip.is_empty(),
+            ..stage
+        };
         StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
     }
 

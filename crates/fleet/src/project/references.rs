@@ -4,7 +4,11 @@
 
 use std::{collections::BTreeSet, env, io, path::Path};
 
-use compose::files::names::{MAIN_NAMES, OVERRIDE_HEAD, OVERRIDE_NAMES, value_in};
+use compose::{
+    files::names::{MAIN_NAMES, OVERRIDE_HEAD, OVERRIDE_NAMES, value_in},
+    rules::teardown::{Declarations, VolumeName},
+};
+use discovery::parse_switch;
 use host::files::user_file;
 
 use super::{
@@ -42,6 +46,8 @@ pub struct References {
     /// The sources of bind mounts, secrets and env files that are relative to the project or to `~`.
     pub(crate) binds: Vec<Bind>,
     pub(super) builds: Vec<BuildSpec>,
+    /// Unlike the output of Compose, this includes the volumes that no service mounts.
+    pub(crate) volumes: Declarations,
     /// The files of secrets and configs.
     pub(super) secrets: BTreeSet<String>,
 }
@@ -220,7 +226,10 @@ impl Reader<'_> {
         if text.starts_with(OVERRIDE_HEAD) || !self.found.compose_files.insert(path.to_owned()) {
             return None;
         }
-        let document = yaml::parse(&text).ok()?;
+        let Ok(document) = yaml::parse(&text) else {
+            self.found.volumes.is_incomplete |= text.contains("external");
+            return None;
+        };
         for (name, service) in pairs(&document["services"]) {
             self.read_mounts(service, base);
             self.found
@@ -239,8 +248,33 @@ impl Reader<'_> {
             self.found.env_files.extend(inside(&base, ".env"));
             self.read(&included, &base);
         }
+        self.read_volumes(&document["volumes"]);
         self.search(&document, base);
         document["name"].as_str().map(str::to_owned)
+    }
+
+    /// Merges the top-level `volumes` of a file into those of the earlier files.
+    fn read_volumes(&mut self, volumes: &Value) {
+        for (key, volume) in pairs(volumes) {
+            let declared = self.found.volumes.volumes.entry(key).or_default();
+            let external = &volume["external"];
+            if !external.is_null() {
+                let text = external
+                    .as_str()
+                    .and_then(|text| self.scope.interpolate(text));
+                declared.is_external =
+                    *external != false && text.as_deref().and_then(parse_switch) != Some(false);
+            }
+            // Older files have the name below `external`.
+            if let Some(name) =
+                yaml::word(&volume["name"]).or_else(|| yaml::word(&external["name"]))
+            {
+                declared.name = self
+                    .scope
+                    .interpolate(&name)
+                    .map_or(VolumeName::Unknown, VolumeName::Fixed);
+            }
+        }
     }
 
     fn read_mounts(&mut self, service: &Value, base: &str) {

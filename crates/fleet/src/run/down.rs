@@ -2,6 +2,8 @@
 
 use std::{collections::BTreeSet, time::Instant};
 
+use compose::rules::teardown::{Reason, VolumeFacts};
+use docker::is_anonymous_volume;
 use host::text::counted;
 use problem::{Error, Problem};
 
@@ -39,7 +41,10 @@ pub fn plan(
     hosts.conclude(UNCHANGED)?;
     hosts.lock()?;
     hosts.ask_all(
-        &|_| Request::PlanTeardown { removes_volumes },
+        &|_| Request::PlanTeardown {
+            removes_volumes,
+            declarations: Some(checkout.references.volumes.clone()),
+        },
         &mut |host, teardown| host.teardown = teardown,
     );
     hosts
@@ -53,6 +58,7 @@ pub fn plan(
     for host in &hosts.facts {
         unreached.remove(&host.description.name);
         hosts.problems.extend(host.own(&host.teardown.warnings));
+        hosts.problems.extend(forbidden_deletions(host, checkout));
     }
     hosts.problems.extend(unreached.into_iter().map(|member| {
         Problem::warning(
@@ -63,6 +69,31 @@ pub fn plan(
     }));
     hosts.conclude(UNCHANGED)?;
     Ok(steps(&hosts.facts))
+}
+
+/// A host with version 0.7.0 plans its deletions without the checkout's Compose file.
+fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
+    let references = &checkout.references;
+    let refusal = |name: &String| {
+        let volume = VolumeFacts {
+            name,
+            is_own_anonymous: is_anonymous_volume(name),
+            ..VolumeFacts::default()
+        };
+        let verb = match references.volumes.protects(&references.name, volume)? {
+            Reason::External => "calls",
+            _ => "may call",
+        };
+        let what = format!(
+            "the host would delete the volume {name}, which your Compose file {verb} external"
+        );
+        Some(
+            Problem::failed(&host.destination, what)
+                .because("it runs sidecar 0.7.0")
+                .fix("upgrade sidecar on the host, or leave out --volumes"),
+        )
+    };
+    host.teardown.volumes.iter().filter_map(refusal).collect()
 }
 
 pub fn run(hosts: &mut Hosts, steps: &[TeardownStep]) -> Result<(), Error> {

@@ -84,9 +84,7 @@ pub(super) fn serves_directly(container: &LocalContainer) -> bool {
 fn moving<'a>(
     plan: &'a Plan<'_>,
 ) -> impl Iterator<Item = (&'a String, Option<&'a LocalContainer>)> {
-    let all = plan
-        .names()
-        .map(|name| (name, plan.service_container(name)));
+    let all = plan.names().map(|name| (name, plan.last_container(name)));
     all.filter(|(name, container)| plan.local.contains(name.as_str()) == container.is_none())
 }
 
@@ -117,7 +115,7 @@ pub(super) async fn moving_images(docker: &DockerClient, plan: &Plan<'_>) -> Vec
     images
 }
 
-/// The variables such as `PGDATA` of the services that leave this host, and those that the images of the new ones set.
+/// The variables such as `PGDATA` of the services that leave this host or come to it.
 pub(super) async fn data_variables(
     docker: &DockerClient,
     plan: &Plan<'_>,

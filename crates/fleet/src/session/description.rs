@@ -7,7 +7,7 @@ use std::{
 
 use compose::{
     engine::{self, Store, project_label},
-    files::{Manifest, Parent, git},
+    files::{Manifest, Parent, git, names::MAIN_NAMES},
 };
 use discovery::docker::{
     compose::{PROJECT, SERVICE, WORKING_DIRECTORY},
@@ -55,6 +55,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
     if placement.is_none() && listed.is_empty() {
         let filter = Filter::Label(&project_label(&opening.project));
         host.was_taken_down = !engine::list_volumes(docker, &[filter]).await?.is_empty();
+        host.unused_directory = unused_directory(opening);
     }
     let newest = listed.iter().max_by_key(|container| container.created);
     let of_placement = placement
@@ -142,6 +143,19 @@ fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error>
             )
         })?;
     Ok(root.to_owned())
+}
+
+/// After `docker compose down`, the engine has no record of a project's directory, so this looks in
+/// the usual places.
+fn unused_directory(opening: &Opening) -> Option<String> {
+    let parents = [&opening.home, "/srv", "/opt", "/var/www"].into_iter();
+    let mut candidates = parents.map(|parent| Path::new(parent).join(&opening.project));
+    let found = candidates.find(|directory| {
+        MAIN_NAMES
+            .iter()
+            .any(|name| directory.join(&opening.base).join(name).is_file())
+    })?;
+    Some(found.display().to_string())
 }
 
 pub(super) fn default_directory(opening: &Opening) -> PathBuf {

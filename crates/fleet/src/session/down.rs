@@ -1,14 +1,20 @@
 //! This host's part of `sidecar down`.
 
-use std::{env, path::Path};
+use std::{
+    env,
+    path::{Path, PathBuf},
+};
 
 use compose::{
     deploy::snapshots,
     engine::{Store, list_volumes},
-    files::OWN_DIRECTORY,
+    files::{Directory, OWN_DIRECTORY},
     invocation::Invocation,
     preparation::Source,
+    project::Project,
+    rules::teardown::{Declaration, Declarations, VolumeName},
 };
+use discovery::docker::compose::PROJECT;
 use docker::DockerClient;
 use documents::deploys::DeployEvent;
 use problem::{Error, Problem};
@@ -16,9 +22,12 @@ use problem::{Error, Problem};
 use super::{
     description::default_directory,
     machine::{Machine, Member},
-    removal::Removal,
+    removal::{Removal, Volumes},
 };
-use crate::messages::{Description, Opening, Teardown};
+use crate::{
+    messages::{Description, Opening, Teardown},
+    project::{References, Settings},
+};
 
 pub(super) struct Down {
     pub(super) removal: Removal,
@@ -32,6 +41,7 @@ impl Down {
         machine: &Machine<impl Member>,
         host: &Description,
         removes_volumes: bool,
+        of_checkout: Option<Declarations>,
     ) -> Result<Self, Error> {
         let (opening, docker, agent) = (&machine.opening, &machine.docker, &machine.agent);
         let mut source = deployed_source(opening, host).await;
@@ -44,7 +54,17 @@ impl Down {
             .keys()
             .map(|name| project.qualified(name))
             .collect();
-        let mut removal = Removal::plan(docker, &opening.project, project, removes_volumes).await?;
+        let files = Vec::from_iter(of_checkout.into_iter().chain(deployed_volumes(
+            opening,
+            host,
+            source.is_ok().then_some(&project),
+        )));
+        let volumes = if removes_volumes {
+            Volumes::Delete(&files)
+        } else {
+            Volumes::Keep
+        };
+        let mut removal = Removal::plan(docker, &opening.project, project, volumes).await?;
         let teardown = &mut removal.teardown;
         if let Err(error) = &source
             && !(teardown.services.is_empty() && teardown.volumes.is_empty())
@@ -122,7 +142,8 @@ impl Down {
         let Some(placement) = store.placement()?.or(in_file) else {
             return Ok(());
         };
-        let placement = placement.after_teardown(&list_volumes(docker, &[]).await?);
+        let remaining = list_volumes(docker, &[]).await?;
+        let placement = placement.after_teardown(&remaining);
         // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
         if let Some(Source { target, files, .. }) = &self.source
             && target.previous.is_some()
@@ -131,7 +152,14 @@ impl Down {
         }
         let is_default =
             |directory: &String| Path::new(directory).starts_with(default_directory(opening));
-        if placement.services.is_empty() && placement.directory.as_ref().is_none_or(is_default) {
+        // Without a placement, other hosts would take a kept volume for current data of plain Compose.
+        let has_volume = remaining
+            .iter()
+            .any(|volume| volume.label(PROJECT) == Some(&opening.project));
+        if !has_volume
+            && placement.services.is_empty()
+            && placement.directory.as_ref().is_none_or(is_default)
+        {
             Ok(store.clear().await?)
         } else {
             Ok(store.reset(&placement).await?)
@@ -141,12 +169,55 @@ impl Down {
 
 /// Reads the project as it was last deployed. The laptop may have another version by now.
 async fn deployed_source(opening: &Opening, host: &Description) -> Result<Source, Error> {
-    let root = Path::new(&host.directory);
-    let base = if root.join(OWN_DIRECTORY).exists() {
-        ""
-    } else {
-        &opening.base
-    };
-    env::set_current_dir(root.join(base))?;
+    env::set_current_dir(working_directory(opening, host))?;
     Source::find(&Invocation::named(&opening.project)).await
+}
+
+fn working_directory(opening: &Opening, host: &Description) -> PathBuf {
+    let root = Path::new(&host.directory);
+    if root.join(OWN_DIRECTORY).exists() {
+        root.to_owned()
+    } else {
+        root.join(&opening.base)
+    }
+}
+
+/// Reads the volumes of the deployed files. Compose's `project` has the exact names, but omits the
+/// volumes that no service mounts, and is missing if as much as an env file is.
+fn deployed_volumes(
+    opening: &Opening,
+    host: &Description,
+    project: Option<&Project>,
+) -> Option<Declarations> {
+    let root = working_directory(opening, host);
+    let mut settings = Settings::default();
+    settings.name = Some(opening.project.clone());
+    if let Ok(directory) = Directory::open(&root) {
+        settings.files = directory.record.manifest.files;
+        settings.env_files = directory.record.manifest.env_files;
+    }
+    let parsed = References::find(&root, &settings, &|_| true)
+        .ok()
+        .map(|references| references.volumes);
+    let Some(project) = project else {
+        return parsed;
+    };
+    let mut volumes = parsed.unwrap_or_default().volumes;
+    for (key, volume) in &project.volumes {
+        let name = volume
+            .name
+            .clone()
+            .map_or(VolumeName::Derived, VolumeName::Fixed);
+        volumes.insert(
+            key.clone(),
+            Declaration {
+                name,
+                is_external: volume.external,
+            },
+        );
+    }
+    Some(Declarations {
+        volumes,
+        is_incomplete: false,
+    })
 }

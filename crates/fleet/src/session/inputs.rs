@@ -73,7 +73,7 @@ impl<'a> Inspector<'a> {
         let (plan, mut inputs) = (self.plan, Vec::new());
         for (name, service) in &plan.project.services {
             let is_in_use =
-                plan.service_container(name).is_some() || plan.previous.services.contains(name);
+                plan.last_container(name).is_some() || plan.previous.services.contains(name);
             if !is_in_use && !plan.local.contains(name.as_str()) {
                 continue;
             }
@@ -139,7 +139,7 @@ impl<'a> Inspector<'a> {
 
     async fn inspect_volume(&self, input: &mut Input, volume: &str) {
         volume.clone_into(&mut input.mount.source);
-        let container = self.plan.service_container(&input.mount.service);
+        let container = self.plan.last_container(&input.mount.service);
         let image = container.map(|container| &*container.image_id);
         let has_files = !self.is_unfinished_copy(input)
             && has_own_files(self.docker, volume, image, &input.mount.target).await;
@@ -174,21 +174,23 @@ impl<'a> Inspector<'a> {
             _ if self.installed.root.starts_with(&path) => HostFiles::Unknown,
             Access::ReadOnly | Access::Config => self.host_files(&path, input.access),
         };
-        let Some(container) = self.plan.service_container(&input.mount.service) else {
-            return;
-        };
-        if input.access == Access::Config
+        let container = self.plan.last_container(&input.mount.service);
+        if input.is_in_use
+            && input.access == Access::Config
             && let HostFiles::Some(_) = input.host_files
             && let Ok(file) = path.metadata()
             && file.is_file()
         {
             let modified = file.modified().ok().map(Timestamp::from);
-            input.is_written = input.is_sent || modified > container.created.parse().ok();
+            input.is_written = input.is_sent
+                || container.is_some_and(|container| modified > container.created.parse().ok());
         }
-        let previous = container.binds.get(&input.mount.target).filter(|previous| {
-            resolved(Path::new(previous)) != resolved(&path)
-                && self.host_files(Path::new(previous), Access::ReadOnly) != HostFiles::None
-        });
+        let previous = container
+            .and_then(|container| container.binds.get(&input.mount.target))
+            .filter(|previous| {
+                resolved(Path::new(previous)) != resolved(&path)
+                    && self.host_files(Path::new(previous), Access::ReadOnly) != HostFiles::None
+            });
         input.previous_source = previous.cloned();
     }
 

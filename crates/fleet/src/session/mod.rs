@@ -181,8 +181,11 @@ impl State {
             Request::RevertMove(names) => {
                 return framed(departures.revert(machine, &host.name, &names).await);
             }
-            Request::PlanTeardown { removes_volumes } => {
-                let down = Down::plan(machine, host, removes_volumes).await?;
+            Request::PlanTeardown {
+                removes_volumes,
+                declarations,
+            } => {
+                let down = Down::plan(machine, host, removes_volumes, declarations).await?;
                 return Ok(Frame::of(self.down.insert(down).teardown()));
             }
             Request::RemoveServices(names) => {

@@ -5,34 +5,46 @@
 use std::collections::BTreeSet;
 
 use compose::{
-    engine::{Store, describe_all, list_volumes, project_label, run_stop_hooks},
+    engine::{self, Store, describe_all, list_volumes, project_label, run_stop_hooks},
     errors::Context as _,
-    project::{LocalContainer, MountSource, Project},
+    project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
+    rules::teardown::{Declarations, Reason, Verdict, VolumeFacts, judge},
 };
 use discovery::{
     docker::{compose::PROJECT, project::DATA},
     parse_switch,
 };
 use docker::{Description, DockerClient, Filter};
-use problem::{Error, Problem};
+use problem::{Error, Problem, shell_word};
 
 use super::{containers, report};
-use crate::messages::Teardown;
+use crate::messages::{DataMount, Teardown};
 
 /// Compose sets this on each container. The project's label alone may be inherited from an image that Compose has built.
 const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// An HTTP status.
 const CONFLICT: u16 = 409;
 
+/// What the user wants done with the project's volumes.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Volumes<'a> {
+    Keep,
+    /// With the declarations of each readable version of the Compose files.
+    Delete(&'a [Declarations]),
+}
+
 /// A planned removal.
 #[derive(Debug)]
 pub(super) struct Removal {
     docker: DockerClient,
+    name: String,
     /// Empty if the deployed Compose file is unreadable.
     project: Project,
     containers: Vec<LocalContainer>,
     /// The names of the containers that are only stopped.
     kept: BTreeSet<String>,
+    /// The names of the containers whose data needs no protection.
+    disposable: BTreeSet<String>,
     pub teardown: Teardown,
 }
 
@@ -42,7 +54,7 @@ impl Removal {
         docker: &DockerClient,
         name: &str,
         project: Project,
-        removes_volumes: bool,
+        volumes: Volumes<'_>,
     ) -> Result<Self, Error> {
         let described = describe_all(
             docker,
@@ -64,52 +76,80 @@ impl Removal {
         };
         let mut removal = Self {
             docker: docker.clone(),
+            name: name.to_owned(),
             project,
             containers: Vec::new(),
             kept: BTreeSet::new(),
+            disposable: BTreeSet::new(),
             teardown,
         };
         for description in &described {
             let container = LocalContainer::new(name, description);
-            let is_forgotten = |source: &&MountSource| match source {
+            let needs_container = |record: &&MountRecord| match record.source {
                 MountSource::Volume(_) => false,
-                MountSource::Anonymous(_) => !removes_volumes,
+                MountSource::Anonymous(_) => matches!(volumes, Volumes::Keep),
                 MountSource::Path(_) => !knows_directory,
             };
-            let forgotten = container
-                .records
-                .iter()
-                .map(|record| &record.source)
-                .find(is_forgotten);
-            if let Some(source) = forgotten.filter(|_| {
-                !is_disposable(description) && !removal.project.is_job(&container.service)
-            }) {
-                removal.keep(&container.name, source);
+            if is_disposable(description) || removal.project.is_job(&container.service) {
+                removal.disposable.insert(container.name.clone());
+            } else if let Some(record) = container.records.iter().find(needs_container) {
+                removal.keep(&container.name, record);
+            }
+            for mount in description.mounts() {
+                removal.add_mount(&container.service, &mount.destination, &mount.name);
             }
             removal.add_container(container);
         }
+        let removed = placement
+            .iter()
+            .flat_map(|placement| &placement.saved_containers);
+        for record in removed.flat_map(|container| &container.records) {
+            removal.add_mount(
+                &record.service,
+                &record.path,
+                record.source.volume().unwrap_or_default(),
+            );
+        }
         removal.add_networks(name).await?;
-        if removes_volumes {
-            removal.add_volumes(name, &described).await?;
+        if let Volumes::Delete(files) = volumes {
+            removal.add_volumes(files).await?;
         }
         Ok(removal)
     }
 
-    fn keep(&mut self, container: &str, source: &MountSource) {
-        let remedy = match source {
-            MountSource::Path(_) => "to remove it, deploy the project once with `sidecar up`",
-            _ => {
-                "if this data is disposable, set `data: false` for the service in sidecar.yaml, \
-                 and run `sidecar up` before `sidecar down`"
-            }
-        };
-        let warning = Problem::warning("data", format!("{container} is stopped, but not removed"))
-            .because(format!(
-                "without that container, a later `sidecar up` would not find the data in \
-                 {source}"
-            ));
-        self.teardown.warnings.push(warning.fix(remedy));
+    /// Even an empty volume keeps its container, since a server may first write to it when it stops.
+    fn keep(
+        &mut self,
+        container: &str,
+        MountRecord {
+            service,
+            path,
+            source,
+            ..
+        }: &MountRecord,
+    ) {
+        let warning = Problem::warning("data", format!("{container} is stopped, but not removed"));
+        self.teardown.warnings.push(match source {
+            MountSource::Path(_) => warning
+                .because(format!("without that container, a later `sidecar up` would not find the data in {source}"))
+                .fix("to remove it, deploy the project once with `sidecar up`"),
+            _ => warning.because(format!("{service} has an anonymous volume at {path}, which Compose finds only through that \
+                 container")),
+        });
         self.kept.insert(container.to_owned());
+    }
+
+    /// `volume` is empty for a bind mount.
+    fn add_mount(&mut self, service: &str, path: &str, volume: &str) {
+        let mount = DataMount {
+            service: service.to_owned(),
+            target: path.to_owned(),
+            source: volume.to_owned(),
+            labels: Vec::new(),
+        };
+        if !volume.is_empty() && !self.teardown.mounts.contains(&mount) {
+            self.teardown.mounts.push(mount);
+        }
     }
 
     fn add_container(&mut self, container: LocalContainer) {
@@ -130,66 +170,62 @@ impl Removal {
                 .networks
                 .values()
                 .any(|declared| declared.name == *name && declared.external);
-            if network.label(PROJECT) == Some(project)
-                && !is_external
-                && self
-                    .is_free(&format!("the network {name}"), Filter::Network(name))
-                    .await?
+            if network.label(PROJECT) != Some(project) || is_external {
+                continue;
+            }
+            let users = describe_all(&self.docker, &[Filter::Network(name)]).await?;
+            match users
+                .iter()
+                .map(Description::name)
+                .find(|user| self.stays(user))
             {
-                self.teardown.networks.push(network.name);
+                Some(user) => self.teardown.warnings.push(Problem::warning(
+                    "down",
+                    format!(
+                        "the network {name} is not removed, because the container {user} uses it"
+                    ),
+                )),
+                None => self.teardown.networks.push(network.name),
             }
         }
         self.teardown.networks.sort();
         Ok(())
     }
 
-    async fn add_volumes(
-        &mut self,
-        project: &str,
-        containers: &[Description],
-    ) -> Result<(), Error> {
-        let mounts: Vec<_> = containers.iter().flat_map(Description::mounts).collect();
+    async fn add_volumes(&mut self, files: &[Declarations]) -> Result<(), Error> {
         for volume in list_volumes(&self.docker, &[]).await? {
             let name = &volume.name;
-            let declared = self
-                .project
-                .volumes
-                .values()
-                .find(|declared| declared.name.as_ref() == Some(name));
-            let is_own = match (volume.label(PROJECT), declared) {
-                (_, Some(declared)) if declared.external => false,
-                (Some(owner), _) => owner == project,
-                // A volume that was copied by hand has no labels. One with a fixed `name` may belong to any project.
-                (None, Some(_)) => name.starts_with(&format!("{project}_")),
-                (None, None) => mounts
+            let mut facts = VolumeFacts {
+                name,
+                owner: volume.label(PROJECT),
+                is_own_anonymous: self
+                    .teardown
+                    .mounts
                     .iter()
-                    .any(|mount| mount.is_anonymous() && mount.name == *name),
+                    .any(|mount| mount.source == *name && mount.is_anonymous()),
+                other_user: None,
             };
-            if is_own
-                && self
-                    .is_free(&format!("the volume {name}"), Filter::MountAt(name))
-                    .await?
-            {
-                self.teardown.volumes.push(volume.name);
+            // A host may have thousands of volumes, and finding the users of one takes a request.
+            if judge(&self.name, facts, files) == Verdict::Unrelated {
+                continue;
+            }
+            let users = describe_all(&self.docker, &[Filter::MountAt(name)]).await?;
+            facts.other_user = users
+                .iter()
+                .map(Description::name)
+                .find(|user| self.stays(user));
+            match judge(&self.name, facts, files) {
+                Verdict::Delete => self.teardown.volumes.push(volume.name),
+                Verdict::Keep(reason) => self.teardown.warnings.extend(kept_volume(name, reason)),
+                Verdict::Unrelated => {}
             }
         }
         Ok(())
     }
 
-    /// Whether all containers that use a network or volume are removed. Otherwise it adds a warning.
-    async fn is_free(&mut self, title: &str, users: Filter<'_>) -> Result<bool, Error> {
-        let users = describe_all(&self.docker, &[users]).await?;
-        let stays = |name: &&str| {
-            self.kept.contains(*name) || self.containers.iter().all(|own| own.name != *name)
-        };
-        let Some(user) = users.iter().map(Description::name).find(stays) else {
-            return Ok(true);
-        };
-        self.teardown.warnings.push(Problem::warning(
-            "down",
-            format!("{title} is not removed, because the container {user} uses it"),
-        ));
-        Ok(false)
+    /// Whether the container with this name still exists after the removal.
+    fn stays(&self, container: &str) -> bool {
+        self.kept.contains(container) || self.containers.iter().all(|own| own.name != container)
     }
 
     /// Stops and removes the containers of some services, after their `pre_stop` hooks. Returns warnings.
@@ -200,14 +236,44 @@ impl Removal {
             let service = self.project.services.get(&container.service);
             run_stop_hooks(&self.docker, container, service).await;
         }
-        let warnings = containers::stop(&self.docker, &containers).await?;
-        for container in containers
-            .iter()
-            .filter(|container| !self.kept.contains(&container.name))
-        {
-            self.remove(container).await?;
+        let mut warnings = containers::stop(&self.docker, &containers).await?;
+        // A full disk must not keep the user from taking a project down.
+        let mut errors = Vec::from_iter(self.save_containers(names).await.err());
+        for container in &containers {
+            if self.kept.contains(&container.name) {
+                errors.extend(self.suspend_restarts(container).await.err());
+            } else {
+                self.remove(container).await?;
+            }
         }
+        warnings.extend(errors.into_iter().map(|error| *error.problem));
         Ok(warnings)
+    }
+
+    /// Saves what the data checks need to know about the stopped containers of these services.
+    async fn save_containers(&self, services: &[String]) -> Result<(), Error> {
+        let mut stopped = engine::containers(&self.docker, &self.name).await?;
+        stopped.retain(|container| {
+            !container.is_stand_in
+                && services.contains(&container.service)
+                && !self.disposable.contains(&container.name)
+        });
+        let store = Store::open(&self.docker, &self.name).await?;
+        store
+            .save_containers(stopped.into_iter().map(SavedContainer::of).collect())
+            .await
+    }
+
+    /// Keeps a stopped container down when Docker restarts. The next deploy restores its policy.
+    async fn suspend_restarts(&self, container: &LocalContainer) -> Result<(), Error> {
+        let Some(policy) = container.restart_policy.suspended() else {
+            return Ok(());
+        };
+        let updated = self.docker.set_restart_policy(&container.id, &policy).await;
+        updated.context(format!(
+            "{} may run again when Docker restarts",
+            container.name
+        ))
     }
 
     /// Removes the stand-ins, which have no callers any more, and then the networks and volumes.
@@ -239,6 +305,29 @@ impl Removal {
             removed => removed.context(format!("cannot remove {name}")),
         }
     }
+}
+
+/// Warns of a volume that the user may expect to be deleted.
+fn kept_volume(name: &str, reason: Reason<'_>) -> Option<Problem> {
+    let warning = |cause: &str| {
+        Problem::warning(
+            "down",
+            format!("the volume {name} is not removed, because {cause}"),
+        )
+    };
+    let cause = match reason {
+        Reason::External => return None,
+        Reason::UsedBy(user) => return Some(warning(&format!("the container {user} uses it"))),
+        Reason::Undeclared => "no readable Compose file declares it",
+        Reason::MaybeExternal => {
+            "a Compose file with invalid YAML or an unset variable may call it external"
+        }
+    };
+    Some(
+        warning(cause)
+            .fix("if you no longer need it, run this on the host")
+            .run(format!("docker volume rm {}", shell_word(name))),
+    )
 }
 
 fn is_disposable(container: &Description) -> bool {

@@ -112,10 +112,7 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMou
     let data_mount = |(target, source): (&str, &MountSource)| messages::DataMount {
         service: name.to_owned(),
         target: target.to_owned(),
-        source: match source {
-            MountSource::Volume(name) | MountSource::Anonymous(name) => name.clone(),
-            MountSource::Path(path) => path.display().to_string(),
-        },
+        source: source.name(),
         labels: plan.project.labels_of_volume(source),
     };
     found.into_iter().map(data_mount).collect()
@@ -123,8 +120,9 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMou
 
 pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
     let (placement, previous) = (&release.plan.placement, &release.plan.previous);
-    let has_more =
-        placement.services != previous.services || placement.profiles != previous.profiles;
+    let has_more = placement.services != previous.services
+        || placement.profiles != previous.profiles
+        || !release.plan.resumed_containers().is_empty();
     let mut work = Work {
         has_more,
         is_override_outdated: placement.sets_name != previous.sets_name,

@@ -11,7 +11,7 @@ use fleet::{
         hosts::{self, UNCHANGED},
     },
 };
-use host::text::counted;
+use host::text::{counted, some_of};
 use problem::{Error, Exit};
 
 use super::{options::Target, report};
@@ -23,7 +23,7 @@ pub struct Options {
     #[command(flatten)]
     target: Target,
     /// Also delete the project's volumes, and forget which hosts had its data; bind mounts are kept.
-    #[arg(long)]
+    #[arg(short, long)]
     volumes: bool,
     /// Delete the volumes without asking.
     #[arg(long)]
@@ -77,10 +77,17 @@ fn confirm_volumes(
     options: &Options,
     output: &mut Output,
 ) -> Result<usize, Error> {
-    let (mut table, mut count) = (Table::new(["HOST", "VOLUME"]), 0);
+    let (mut table, mut count) = (Table::new(["HOST", "VOLUME", "USED BY"]), 0);
     for host in hosts {
         for volume in &host.teardown.volumes {
-            table.row([&*host.destination, volume]);
+            let mounts = host
+                .teardown
+                .mounts
+                .iter()
+                .filter(|mount| mount.source == *volume);
+            let users =
+                some_of(mounts.map(|mount| format!("{} at {}", mount.service, mount.target)));
+            table.row([&*host.destination, volume, &users]);
             count += 1;
         }
     }

@@ -214,7 +214,11 @@ impl World {
             UpFlag::None | UpFlag::MoveData => vec![target, 1 - target],
         };
         let views = Vec::from_iter(reached.iter().map(|&host| self.view(host, host == target)));
-        let plans = Vec::from_iter(views.iter().map(|view| view.plan(Some(Stage::default()))));
+        let mut stage = Stage {
+            covers_all_hosts: flag != UpFlag::SkipOther,
+            ..Stage::default()
+        };
+        let plans = Vec::from_iter(views.iter().map(|view| view.plan(Some(stage.clone()))));
         let facts = Vec::from_iter(
             plans
                 .iter()
@@ -232,7 +236,6 @@ impl World {
         if !decision.failed_checks.is_empty() {
             return false;
         }
-        let mut stage = Stage::default();
         if let Some((from, _)) = decision.change_of_home {
             if !self.move_data(&plans[from].0, target) {
                 return false;

@@ -1,0 +1,77 @@
+//! The facts that `sidecar down` saves about a container, so that the data checks of the next deploy
+//! can treat it as merely stopped. They are stored with the placement, so keys are only added.
+
+use std::collections::BTreeMap;
+
+use catalog::Timestamp;
+use serde::{Deserialize, Serialize};
+
+use super::{
+    container::LocalContainer,
+    contents,
+    storage::{MountRecord, MountSource},
+};
+
+/// The fields have the meaning of those of [`LocalContainer`].
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct SavedContainer {
+    pub(crate) id: String,
+    pub(crate) service: String,
+    created: String,
+    pub(crate) last_run: Option<Timestamp>,
+    image: Option<String>,
+    image_id: String,
+    pub records: Vec<MountRecord>,
+    path_variables: Vec<(String, String)>,
+    binds: BTreeMap<String, String>,
+    /// The bind mounts that held no data, and so have lost none if they are still empty.
+    pub(crate) empty_binds: Vec<MountSource>,
+}
+
+impl SavedContainer {
+    /// Describes a stopped container, and scans its bind mounts.
+    pub fn of(container: LocalContainer) -> Self {
+        let is_empty_bind = |source: &MountSource| match source {
+            MountSource::Path(path) => !contents::of_path(path, None).0.is_filled(),
+            MountSource::Volume(_) | MountSource::Anonymous(_) => false,
+        };
+        let sources = container.records.iter().map(|record| record.source.clone());
+        Self {
+            empty_binds: sources.filter(is_empty_bind).collect(),
+            id: container.id,
+            service: container.service,
+            created: container.created,
+            last_run: container.last_run,
+            image: container.image,
+            image_id: container.image_id,
+            records: container.records,
+            path_variables: container.path_variables,
+            binds: container.binds,
+        }
+    }
+
+    pub(crate) fn to_container(&self) -> LocalContainer {
+        let saved = self.clone();
+        LocalContainer {
+            id: saved.id,
+            service: saved.service,
+            created: saved.created,
+            last_run: saved.last_run,
+            image: saved.image,
+            image_id: saved.image_id,
+            records: saved.records,
+            path_variables: saved.path_variables,
+            binds: saved.binds,
+            ..LocalContainer::default()
+        }
+    }
+
+    /// Whether the service has been started or recreated since these facts were saved.
+    pub(crate) fn is_outdated(&self, containers: &[LocalContainer]) -> bool {
+        containers.iter().any(|container| {
+            container.service == self.service
+                && (container.is_running || container.created.parse().ok() > self.last_run)
+        })
+    }
+}

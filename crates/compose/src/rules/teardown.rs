@@ -1,0 +1,211 @@
+//! Decides which volumes `sidecar down --volumes` deletes.
+//!
+//! Compose's project label proves nothing by itself, since a volume keeps it when it becomes
+//! external. A named volume is deleted only if a Compose file declares it as the project's own, and
+//! no other version of that file calls it external.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+/// The top-level `volumes` of one version of a project. This type is part of the SSH protocol.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Declarations {
+    /// By their keys in the Compose file.
+    pub volumes: BTreeMap<String, Declaration>,
+    /// Whether a file that may declare further external volumes cannot be parsed.
+    pub is_incomplete: bool,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Declaration {
+    pub name: VolumeName,
+    pub is_external: bool,
+}
+
+/// The `name` of a declared volume.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum VolumeName {
+    /// The file sets none, so Compose derives it from the key.
+    #[default]
+    Derived,
+    Fixed(String),
+    /// It contains a variable whose value the reader of the file lacks.
+    Unknown,
+}
+
+/// A volume of the engine, which may belong to any project.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct VolumeFacts<'a> {
+    pub name: &'a str,
+    /// The project in its label.
+    pub owner: Option<&'a str>,
+    /// Whether it is an anonymous volume of one of the project's containers.
+    pub is_own_anonymous: bool,
+    /// A container that uses it, and that is not removed.
+    pub other_user: Option<&'a str>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Verdict<'a> {
+    Delete,
+    /// The volume has nothing to do with the project.
+    Unrelated,
+    Keep(Reason<'a>),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Reason<'a> {
+    External,
+    /// A file has an external volume whose name is unknown.
+    MaybeExternal,
+    Undeclared,
+    UsedBy(&'a str),
+}
+
+/// `files` are the readable versions of the project: the checkout's and the deployed one.
+pub fn judge<'a>(project: &str, volume: VolumeFacts<'a>, files: &[Declarations]) -> Verdict<'a> {
+    let name = volume.name;
+    let is_declared = files.iter().any(|file| file.owns(project, name));
+    let is_related = match volume.owner {
+        Some(owner) => owner == project,
+        // A volume that was copied by hand has no labels. One with a fixed name may belong to any project.
+        None => {
+            volume.is_own_anonymous || (is_declared && name.starts_with(&format!("{project}_")))
+        }
+    };
+    if !is_related {
+        Verdict::Unrelated
+    } else if let Some(reason) = files.iter().find_map(|file| file.protects(project, volume)) {
+        Verdict::Keep(reason)
+    } else if !is_declared && !volume.is_own_anonymous {
+        Verdict::Keep(Reason::Undeclared)
+    } else if let Some(container) = volume.other_user {
+        Verdict::Keep(Reason::UsedBy(container))
+    } else {
+        Verdict::Delete
+    }
+}
+
+impl Declarations {
+    /// Returns why these files forbid the deletion of a volume, if they do.
+    pub fn protects(&self, project: &str, volume: VolumeFacts<'_>) -> Option<Reason<'static>> {
+        let mut has_unknown_name = false;
+        for (key, declared) in self
+            .volumes
+            .iter()
+            .filter(|(_, declared)| declared.is_external)
+        {
+            // The volume that the key had before it became external is kept too, as in Compose.
+            if declared.has_name(project, key, volume.name)
+                || volume.name == format!("{project}_{key}")
+            {
+                return Some(Reason::External);
+            }
+            has_unknown_name |= declared.name == VolumeName::Unknown;
+        }
+        let may_be_meant =
+            self.is_incomplete || (has_unknown_name && !self.owns(project, volume.name));
+        (may_be_meant && !volume.is_own_anonymous).then_some(Reason::MaybeExternal)
+    }
+
+    fn owns(&self, project: &str, name: &str) -> bool {
+        self.volumes
+            .iter()
+            .any(|(key, declared)| !declared.is_external && declared.has_name(project, key, name))
+    }
+}
+
+impl Declaration {
+    fn has_name(&self, project: &str, key: &str, name: &str) -> bool {
+        match &self.name {
+            VolumeName::Fixed(fixed) => name == fixed,
+            VolumeName::Derived if self.is_external => name == key,
+            VolumeName::Derived => name == format!("{project}_{key}"),
+            VolumeName::Unknown => false,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::{Reason::*, Verdict::*, *};
+
+    fn file(key: &str, name: VolumeName, is_external: bool) -> Declarations {
+        Declarations {
+            volumes: [(key.to_owned(), Declaration { name, is_external })].into(),
+            is_incomplete: false,
+        }
+    }
+
+    #[test]
+    fn volume_is_deleted_only_with_proof_that_the_project_owns_it() {
+        let own = || file("rows", VolumeName::Derived, false);
+        let other = || file("cache", VolumeName::Derived, false);
+        let marked = || file("rows", VolumeName::Derived, true);
+        let backup = || file("old", VolumeName::Fixed("shop_rows".into()), true);
+        let variable = || file("old", VolumeName::Unknown, true);
+        let broken = || Declarations {
+            is_incomplete: true,
+            ..Declarations::default()
+        };
+        let mut own_and_variable = own();
+        own_and_variable.volumes.extend(variable().volumes);
+
+        let copied = VolumeFacts {
+            name: "shop_rows",
+            ..VolumeFacts::default()
+        };
+        let labelled = VolumeFacts {
+            owner: Some("shop"),
+            ..copied
+        };
+        let foreign = VolumeFacts {
+            owner: Some("blog"),
+            ..copied
+        };
+        let shared = VolumeFacts {
+            other_user: Some("backup"),
+            ..labelled
+        };
+        let anonymous = VolumeFacts {
+            name: "0f0f",
+            is_own_anonymous: true,
+            ..copied
+        };
+        for (volume, mut files, expected) in [
+            (labelled, vec![own(), own()], Delete),
+            (labelled, vec![own(), other()], Delete),
+            (labelled, vec![own()], Delete),
+            (labelled, vec![own_and_variable], Delete),
+            (labelled, vec![], Keep(Undeclared)),
+            (labelled, vec![other(), other()], Keep(Undeclared)),
+            (labelled, vec![marked()], Keep(External)),
+            (labelled, vec![own(), marked()], Keep(External)),
+            (labelled, vec![own(), backup()], Keep(External)),
+            (labelled, vec![own(), variable()], Keep(MaybeExternal)),
+            (labelled, vec![own(), broken()], Keep(MaybeExternal)),
+            (copied, vec![own()], Delete),
+            (copied, vec![], Unrelated),
+            (foreign, vec![own()], Unrelated),
+            (shared, vec![own()], Keep(UsedBy("backup"))),
+            (shared, vec![], Keep(Undeclared)),
+            (anonymous, vec![variable()], Delete),
+            (anonymous, vec![], Delete),
+        ] {
+            assert_eq!(
+                judge("shop", volume, &files),
+                expected,
+                "{volume:?} {files:?}"
+            );
+            files.reverse();
+            assert_eq!(
+                judge("shop", volume, &files),
+                expected,
+                "{volume:?} {files:?}"
+            );
+        }
+    }
+}
