@@ -42,9 +42,22 @@ pub struct Record {
     pub manifest: Manifest,
     pub(super) changes: Vec<Change>,
     pub copies: Vec<UnfinishedCopy>,
-    /// By volume or directory: the fingerprint of such a copy as the move left it. The next attempt replaces only an unchanged one.
+    /// By volume or directory: the state in which a move left such a copy.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub fingerprints: BTreeMap<String, String>,
+    pub(super) copy_states: BTreeMap<String, CopyState>,
+    /// The fingerprints that version 0.7.0 recorded, also for copies that a container had changed.
+    /// That version deletes every copy listed here, so nothing is added.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(super) fingerprints: BTreeMap<String, String>,
+}
+
+/// A copy of data, as a failed move left it.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CopyState {
+    /// Any later write changes this, and makes the copy ordinary data.
+    pub fingerprint: String,
+    /// Whether a container may have written to the copy before the rollback.
+    pub is_changed: bool,
 }
 
 crate::tuple_struct! {
@@ -73,6 +86,24 @@ pub(super) struct Change {
 }
 
 impl Record {
+    pub fn copy_state(&self, source: &str) -> Option<CopyState> {
+        match self.fingerprints.get(source) {
+            Some(fingerprint) => Some(CopyState {
+                fingerprint: fingerprint.clone(),
+                is_changed: true,
+            }),
+            None => self.copy_states.get(source).cloned(),
+        }
+    }
+
+    pub fn add_copy(&mut self, copy: UnfinishedCopy, state: CopyState) {
+        self.fingerprints.remove(&copy.source);
+        self.copy_states.insert(copy.source.clone(), state);
+        if !self.copies.contains(&copy) {
+            self.copies.push(copy);
+        }
+    }
+
     pub(super) fn unfinished(&self, path: &str) -> Option<&Change> {
         let position = self
             .changes
@@ -165,11 +196,13 @@ impl Directory {
     pub fn adopt_copies(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let Record {
             copies,
+            copy_states,
             fingerprints,
             ..
         } = &mut self.record;
         let count = copies.len();
         for copy in copies.extract_if(.., |copy| services.contains(&copy.service)) {
+            copy_states.remove(&copy.source);
             fingerprints.remove(&copy.source);
         }
         if copies.len() == count {

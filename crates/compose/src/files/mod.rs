@@ -24,7 +24,7 @@ mod tuple;
 mod upload;
 
 pub use self::{
-    directory::{Directory, Event, UnfinishedCopy},
+    directory::{CopyState, Directory, Event, UnfinishedCopy},
     environment::Environment,
     manifest::{Entry, Label, Link, Manifest},
     mount::Mount,

@@ -304,6 +304,16 @@ pub struct Extent {
     pub last_write: Option<i64>,
     /// A shell command for the host that moves the files to a backup directory.
     pub backup_command: Option<String>,
+    /// For the changed copy of a rolled-back move: where the host moves it before it receives a new one.
+    pub backup: Option<PlannedBackup>,
+}
+
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PlannedBackup {
+    pub path: String,
+    /// The free space at that path, if it is on another disk than the copy.
+    pub free_bytes: Option<u64>,
 }
 
 /// What a host has to do, once it has the images.

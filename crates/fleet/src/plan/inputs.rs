@@ -266,7 +266,7 @@ pub(crate) fn preflight(
                         hosts[to].destination
                     )),
             );
-        } else if let Some(cause) = lack_of_room(&target.source, &existing, needed) {
+        } else if let Some(cause) = lack_of_room(&target.source, existing.free_bytes, needed) {
             errors.push(
                 error
                     .because(cause)

@@ -153,6 +153,7 @@ pub fn preflight(
         hosts,
         storage,
         needed_bytes: BTreeMap::new(),
+        backup_bytes: BTreeMap::new(),
         problems: Vec::new(),
     };
     for planned in moves {
@@ -196,6 +197,8 @@ struct Preflight<'a> {
     storage: &'a mut dyn Storage,
     /// By the receiving host.
     needed_bytes: BTreeMap<usize, u64>,
+    /// By the receiving host: the size of the backups that go to another disk.
+    backup_bytes: BTreeMap<usize, u64>,
     problems: Vec<Problem>,
 }
 
@@ -279,9 +282,29 @@ impl Preflight<'_> {
             ));
             self.problems
                 .push(offer_both_copies(problem, old, new, &existing, is_shared));
-        } else if let Some(cause) = lack_of_room(path, &existing, *needed) {
+        } else if let Some(cause) = lack_of_room(path, existing.free_bytes, *needed) {
             self.problems
                 .push(refusal(cause).fix(format!("free up disk space on {new}")));
+        } else if let Some(backup) = &existing.backup {
+            let shortage = backup.free_bytes.and_then(|free| {
+                let needed = self.backup_bytes.entry(planned.to).or_default();
+                *needed += existing.used_bytes;
+                lack_of_room(&backup.path, free, *needed)
+            });
+            self.problems.push(match shortage {
+                Some(cause) => refusal(cause).fix(format!("free up disk space on {new}")),
+                None => Problem::warning(
+                    "data",
+                    format!(
+                        "the copy of {path} on {new} will be kept in {}",
+                        backup.path
+                    ),
+                )
+                .because(format!(
+                    "{name} may have written to it before its last move was rolled back ({})",
+                    summary(&existing)
+                )),
+            });
         }
         planned.transfers.push(Transfer {
             source: source.mount.clone(),
@@ -292,10 +315,14 @@ impl Preflight<'_> {
     }
 }
 
-pub(super) fn lack_of_room(path: &str, target: &Extent, needed: u64) -> Option<String> {
-    let [wanted, free] = [needed, target.free_bytes].map(size);
-    (target.free_bytes < needed)
-        .then(|| format!("the copy needs {wanted}, but the disk of {path} has only {free} free"))
+pub(super) fn lack_of_room(path: &str, free: u64, needed: u64) -> Option<String> {
+    (free < needed).then(|| {
+        format!(
+            "the copy needs {}, but the disk of {path} has only {} free",
+            size(needed),
+            size(free)
+        )
+    })
 }
 
 fn offer_both_copies(

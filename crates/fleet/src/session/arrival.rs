@@ -5,7 +5,7 @@ use problem::Error;
 
 use super::{
     containers,
-    data::{self, Received},
+    data::Received,
     deployment::Deployment,
     machine::{Machine, Member},
 };
@@ -50,7 +50,7 @@ pub(super) async fn abort(
         return Ok(false);
     }
     for received in received {
-        data::record_copy(deployment, &received.mount, &received.path)?;
+        received.record_rollback(deployment)?;
     }
     Ok(true)
 }

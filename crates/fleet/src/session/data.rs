@@ -1,20 +1,21 @@
 //! The volumes and directories of a move, on the old host and on the new one.
 
 use std::{
-    env, io,
-    os::unix::fs::MetadataExt as _,
+    io,
     path::{Path, PathBuf},
 };
 
 use compose::{
     errors::Context as _,
-    files::{UnfinishedCopy, at, below},
+    files::{CopyState, UnfinishedCopy, at, below},
 };
 use docker::{DockerClient, EngineError};
-use problem::{Error, shell_word};
+use problem::Error;
 
 use super::{
+    backup::Backup,
     deployment::Deployment,
+    machine::{Machine, Member},
     storage::{self, fingerprint},
 };
 use crate::{
@@ -25,7 +26,7 @@ use crate::{
 /// A volume or directory that this session has filled.
 pub(super) struct Received {
     pub(super) mount: DataMount,
-    pub(super) path: PathBuf,
+    path: PathBuf,
     pub(super) checksum: String,
     fingerprint: String,
 }
@@ -33,6 +34,20 @@ pub(super) struct Received {
 impl Received {
     pub(super) fn is_unchanged(&self) -> bool {
         fingerprint(&self.path).is_ok_and(|present| present == self.fingerprint)
+    }
+
+    /// Records the copy of a rolled-back move, once its containers have stopped.
+    pub(super) fn record_rollback(&self, deployment: &mut Deployment) -> io::Result<()> {
+        let fingerprint = fingerprint(&self.path).unwrap_or_default();
+        let is_changed = fingerprint != self.fingerprint;
+        record_copy(
+            deployment,
+            &self.mount,
+            CopyState {
+                fingerprint,
+                is_changed,
+            },
+        )
     }
 }
 
@@ -57,62 +72,57 @@ pub(super) fn measure(
     let is_of_project =
         below(&root, path).is_some_and(|path| deployment.upload.has_only_project(&path));
     extent.is_of_project = extent.has_data && is_of_project;
-    let recorded = directory.record.fingerprints.get(&mount.source);
-    let is_unused_copy = recorded.is_some() && recorded == fingerprint(path).ok().as_ref();
+    let mut left_by_move = directory.record.copy_state(&mount.source);
+    left_by_move.take_if(|copy| fingerprint(path).ok().as_ref() != Some(&copy.fingerprint));
+    let is_unused_copy = left_by_move.as_ref().is_some_and(|copy| !copy.is_changed);
     if is_of_project || is_unused_copy {
         extent.has_data = false;
         extent.free_bytes += extent.used_bytes;
+    } else if let Some(last_write) = extent.last_write {
+        let backup = Backup::new(mount, path, &deployment.home, last_write);
+        extent.backup_command = Some(backup.command());
+        if left_by_move.is_some() {
+            extent.has_data = false;
+            if extent.backup.insert(backup.plan()?).free_bytes.is_some() {
+                extent.free_bytes += extent.used_bytes;
+            }
+        }
     }
-    extent.backup_command = extent
-        .last_write
-        .map(|time| backup_command(mount, path, time));
     Ok(extent)
 }
 
-/// A volume's backup goes to the user's home directory, where `docker volume rm` does not reach it.
-fn backup_command(mount: &DataMount, path: &Path, last_write: i64) -> String {
-    let sudo = if env::var_os("SUDO_USER").is_some() {
-        "sudo "
-    } else {
-        ""
-    };
-    let original = shell_word(&path.to_string_lossy());
-    let backup = match mount.is_volume() {
-        true => format!("~/{}.backup-{last_write}", mount.source),
-        false => format!("{original}.backup-{last_write}"),
-    };
-    let device = |path: &Path| path.metadata().ok().map(|metadata| metadata.dev());
-    if !path.is_dir() {
-        format!("{sudo}mv -n {original} {backup}")
-    } else if device(path) == path.parent().and_then(device) {
-        format!("{sudo}mv -T {original} {backup} && {sudo}mkdir {original}")
-    } else {
-        // A mount point cannot be renamed.
-        format!(
-            "{sudo}mkdir {backup} && {sudo}find {original} -mindepth 1 -maxdepth 1 -exec mv -t \
-             {backup} {{}} +"
-        )
-    }
-}
-
 pub(super) async fn receive(
-    docker: &DockerClient,
+    machine: &Machine<impl Member>,
     deployment: &mut Deployment,
     mount: DataMount,
     inbox: &Inbox,
 ) -> Result<Received, Error> {
     // First, since the project's files may include a link that changes where the mount leads.
     deployment.install()?;
+    let docker = &machine.docker;
     let mut path = path_of(docker, &mount).await?;
     // Builds and other releases have taken time since the check.
-    if measure(deployment, &mount, &path)?.has_data {
+    let mut existing = measure(deployment, &mount, &path)?;
+    if existing.backup.is_some()
+        && let Some(last_write) = existing.last_write
+    {
+        let backup = Backup::new(&mount, &path, &deployment.home, last_write);
+        backup.run()?;
+        (machine.console.line)(&format!(
+            "moved the earlier copy of {} to {}",
+            mount.source,
+            backup.path.display()
+        ));
+        existing = storage::measure(&path)?;
+    }
+    if existing.has_data {
         return Err(Error::msg(format!(
             "refusing to overwrite {}: files appeared in it after the preflight checks; run the \
              command again to compare both copies",
             mount.source
         )));
     }
-    record_copy(deployment, &mount, &path)?;
+    record_unused_copy(deployment, &mount, &path)?;
     if mount.is_volume() {
         let labels = Vec::from_iter(
             mount
@@ -127,7 +137,7 @@ pub(super) async fn receive(
         path = path_of(docker, &mount).await?;
     }
     let outcome = storage::receive(&path, inbox);
-    let recorded = record_copy(deployment, &mount, &path);
+    let recorded = record_unused_copy(deployment, &mount, &path);
     Ok(Received {
         mount,
         path,
@@ -137,26 +147,31 @@ pub(super) async fn receive(
 }
 
 /// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.
-pub(super) fn record_copy(
+fn record_unused_copy(
     deployment: &mut Deployment,
     mount: &DataMount,
     path: &Path,
 ) -> io::Result<String> {
-    let (mut directory, fingerprint) =
-        (deployment.install()?, fingerprint(path).unwrap_or_default());
+    let fingerprint = fingerprint(path).unwrap_or_default();
+    record_copy(
+        deployment,
+        mount,
+        CopyState {
+            fingerprint: fingerprint.clone(),
+            is_changed: false,
+        },
+    )?;
+    Ok(fingerprint)
+}
+
+fn record_copy(deployment: &mut Deployment, mount: &DataMount, state: CopyState) -> io::Result<()> {
+    let mut directory = deployment.install()?;
     let copy = UnfinishedCopy {
         service: mount.service.clone(),
         source: mount.source.clone(),
     };
-    let record = &mut directory.record;
-    if !record.copies.contains(&copy) {
-        record.copies.push(copy);
-    }
-    record
-        .fingerprints
-        .insert(mount.source.clone(), fingerprint.clone());
-    directory.save()?;
-    Ok(fingerprint)
+    directory.record.add_copy(copy, state);
+    directory.save()
 }
 
 /// A volume that does not exist gets a path on the disk that it would be on.

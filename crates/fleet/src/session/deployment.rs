@@ -39,6 +39,8 @@ pub(super) struct Deployment {
     pub(super) upload: Upload,
     /// The release in the scratch directory.
     view: PathBuf,
+    /// The directory of the user who has logged in.
+    pub(super) home: PathBuf,
     /// From the check.
     services: Vec<Service>,
     is_override_outdated: bool,
@@ -85,6 +87,7 @@ impl Deployment {
             .view(&upload.directory.root.join(&opening.base))?;
         Ok(Self {
             check: None,
+            home: opening.home.clone().into(),
             view,
             upload,
             services: Vec::new(),

@@ -5,6 +5,7 @@
 //! (`departure`).
 
 mod arrival;
+mod backup;
 mod containers;
 mod data;
 mod departure;
@@ -161,7 +162,7 @@ impl State {
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
             Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),
             Request::Receive(mount) => {
-                let received = data::receive(docker, deployment?, mount, inbox).await?;
+                let received = data::receive(machine, deployment?, mount, inbox).await?;
                 let answer = Frame::of(&received.checksum);
                 self.received.push(received);
                 return Ok(answer);

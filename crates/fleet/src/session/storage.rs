@@ -47,14 +47,8 @@ pub(super) fn measure(path: &Path) -> io::Result<Extent> {
             "--move-data needs GNU tar; install it on the host",
         ));
     }
-    let disk = rustix::fs::statvfs(
-        path.ancestors()
-            .find(|above| above.exists())
-            .unwrap_or(path),
-    )
-    .map_err(|error| at(path)(error.into()))?;
     let mut extent = Extent {
-        free_bytes: disk.f_bavail * disk.f_frsize,
+        free_bytes: free_bytes(path)?,
         ..Extent::default()
     };
     if path.try_exists().map_err(at(path))? {
@@ -69,6 +63,16 @@ pub(super) fn measure(path: &Path) -> io::Result<Extent> {
         }
     }
     Ok(extent)
+}
+
+/// The free space on the disk of a path, which need not exist.
+pub(super) fn free_bytes(path: &Path) -> io::Result<u64> {
+    let existing = path
+        .ancestors()
+        .find(|above| above.exists())
+        .unwrap_or(path);
+    let disk = rustix::fs::statvfs(existing).map_err(|error| at(path)(error.into()))?;
+    Ok(disk.f_bavail * disk.f_frsize)
 }
 
 /// Returns a hash that changes whenever a file at or below a path is written, added or deleted. It reads no contents.

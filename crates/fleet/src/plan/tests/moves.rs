@@ -2,7 +2,7 @@ use problem::Error;
 
 use super::*;
 use crate::{
-    messages::{Container, Extent, Revision, ServiceImage},
+    messages::{Container, Extent, PlannedBackup, Revision, ServiceImage},
     plan::{
         moves::{self, Location, Move, Storage},
         rollback::FailedRun,
@@ -309,6 +309,29 @@ fn move_does_not_guess_between_two_volumes_at_one_path() {
     let (_, text) = plan(&hosts, separate_disks(0));
     assert!(
         text.contains("two volumes for rows: earlier and rows"),
+        "{text}"
+    );
+}
+
+#[test]
+fn backups_of_a_rolled_back_move_are_named_and_need_room_together() {
+    let problems = |free_bytes| {
+        let mut disks = separate_disks(2_000_000);
+        disks.target.has_data = false;
+        disks.target.backup = Some(PlannedBackup {
+            path: "/root/old".into(),
+            free_bytes,
+        });
+        plan(&moving(&[("db", &["a", "b"])]), disks).1
+    };
+    let text = problems(None);
+    assert!(
+        text.contains("will be kept in /root/old") && !text.contains("cannot"),
+        "{text}"
+    );
+    let text = problems(Some(3_000_000));
+    assert!(
+        text.contains("needs 4.0 MB, but the disk of /root/old has only 3.0 MB"),
         "{text}"
     );
 }
