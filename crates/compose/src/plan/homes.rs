@@ -65,18 +65,21 @@ impl<'a> Plan<'a> {
         if running.peek().is_some() && !running.any(has_data) {
             return None;
         }
-        // The record of a removed instance outlasts `sidecar down --volumes`.
-        let is_deleted = |record: &Instance| {
-            let inventory = self.cluster.inventories.of(&record.hostname);
-            record.is_removed()
-                && inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
+        // The record of a removed instance outlasts `sidecar down --volumes`, and so may a stand-in's memory of it.
+        let has_deleted = |host: &str| {
+            let inventory = self.cluster.inventories.of(host);
+            inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
         };
+        let is_deleted = |record: &Instance| record.is_removed() && has_deleted(&record.hostname);
         let records = self
             .other_instances(name)
             .filter(|record| has_data(record) && !is_deleted(record));
         match records.max_by_key(|record| (!record.is_removed(), &record.updated)) {
             Some(record) => Some(&record.hostname),
-            None => self.previous.stand_ins.get(name)?.data_host.as_deref(),
+            None => {
+                let remembered = self.previous.stand_ins.get(name)?.data_host.as_deref();
+                remembered.filter(|host| !has_deleted(host))
+            }
         }
     }
 
