@@ -103,7 +103,7 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
             Some(NewTarget::OutsideOfMount) => false,
         };
         if has_files(old).await {
-            let mut check = redirected_by_image(name, &variable, old, &new);
+            let mut check = redirected_by_image(name, &variable, old, &new, plan.advice());
             if is_migrated {
                 let what = format!(
                     "the new image of {name} changes {variable}, so {name} will use the existing \

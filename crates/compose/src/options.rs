@@ -39,6 +39,8 @@ pub struct Stage {
     pub restarted: Vec<String>,
     /// Whether the run skips no host of sidecar.yaml.
     pub covers_all_hosts: bool,
+    /// Whether the host words its fixes for `--move-data`. A laptop with version 0.7.0 rewords them itself.
+    pub has_move_flag: bool,
     /// Set on the host: whether its agent has recorded the goal of the deploy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,

@@ -52,7 +52,7 @@ pub(crate) fn data_facts<'a>(
         member: &plan.cluster.hostname,
         data: hazards::data_state(plan, name),
         home: plan.home(name).map(|home| &*home.host),
-        path: None,
+
         is_placed: plan.previous.services.contains(name),
         is_target: plan.local.contains(name),
         risks: Vec::from_iter(hazards.map(|hazard| refusals::of_hazard(plan, name, hazard))),

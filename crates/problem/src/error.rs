@@ -4,7 +4,7 @@ use std::{fmt, io};
 
 use serde::{Deserialize, Serialize};
 
-use crate::{Code, Problem, printable};
+use crate::{Code, Problem, joined, printable};
 
 /// Exit codes of the operator's commands. They are part of the interface; `docs/reference/commands.md` and
 /// `--help` show them.
@@ -80,6 +80,19 @@ impl Error {
     #[must_use]
     pub fn with_exit(self, exit: Exit) -> Self {
         Self { exit, ..self }
+    }
+
+    /// Sets the remedy.
+    #[must_use]
+    pub fn fix(self, remedy: impl Into<String>) -> Self {
+        Self::new(self.exit, self.problem.fix(remedy))
+    }
+
+    /// Says what was done after the failure, such as a rollback. The text precedes any remedy.
+    #[must_use]
+    pub fn with_outcome(self, outcome: &str) -> Self {
+        let remedy = joined(outcome, "; ", &self.problem.remedy);
+        self.fix(remedy)
     }
 
     /// Whether the agent does not know the requested path or its subject.

@@ -3,7 +3,7 @@
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::{Problem, Severity};
+use crate::{Code, Problem, Severity};
 
 /// Result of a step.
 #[derive(
@@ -34,6 +34,9 @@ pub struct Finding {
     pub fix: Option<String>,
     /// The command alone: a line for a shell, or `NAME=value` for a setting of the agent.
     pub command: Option<String>,
+    /// The code of its problem, within this process.
+    #[serde(skip)]
+    pub code: Option<Code>,
 }
 
 impl Finding {
@@ -63,6 +66,7 @@ impl From<Problem> for Finding {
             what: problem.what,
             cause: present(problem.cause),
             command: present(problem.command),
+            code: problem.code,
         }
     }
 }

@@ -49,6 +49,8 @@ pub enum Code {
     NotFound,
     /// The agent has answered with the status 503, as while it stops.
     Unavailable,
+    /// No agent responds at the address.
+    AgentUnreachable,
     /// Compose could not build an image.
     BuildFailed,
     /// A code of a later version.

@@ -23,8 +23,6 @@ use super::{
 };
 use crate::terminal::text::printable;
 
-/// Start of the error for an agent that does not respond.
-pub(crate) const UNREACHABLE: &str = "cannot reach the agent";
 /// Maximum length of a document. A document with 100,000 instances is half as long.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
@@ -282,7 +280,8 @@ impl Agent {
             "" => remedy.to_owned(),
             others => format!("select an agent of this host with --addr: {others}"),
         };
-        let problem = Problem::failed("agent", format!("{UNREACHABLE} at {place}"));
+        let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"))
+            .coded(Code::AgentUnreachable);
         Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
     }
 }

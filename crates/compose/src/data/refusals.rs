@@ -55,12 +55,13 @@ fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
 
 /// Data can only be copied into a bind mount or a local named volume.
 fn how_to_move(plan: &Plan<'_>, name: &str, from: &RemoteData, mount: Option<&Mount>) -> String {
+    let force = plan.advice().force();
     let (from, to) = (some_of(&from.hosts), &plan.cluster.hostname);
     let steps = plan.advice().move_data(name, &from, to);
     match mount.filter(|mount| !mount.is_anonymous()) {
         Some(mount) if plan.project.has_driver(mount) => format!(
             "to move the data, stop {name} on {from}, copy the volume to {to} yourself, and use \
-             --force"
+             {force}"
         ),
         Some(_) => steps,
         None => format!(
@@ -122,6 +123,7 @@ fn second_copy(
     source: &str,
     how_to_move: &str,
 ) -> FailedCheck {
+    let force = plan.advice().force();
     let (own, advice) = (&plan.cluster.hostname, plan.advice());
     let (qualified, instances) = (plan.project.qualified(name), plan.other_copies(name));
     let mut living = from.hosts.clone();
@@ -149,7 +151,7 @@ fn second_copy(
     let (remove, hint) = (advice.remove(name, own), cache_hint(plan, name));
     let problem = if !instances.is_empty() && !has_working_copy(plan, name) {
         problem.fix(format!(
-            "get {name} working again on {}; if its data is lost, use --force to switch to \
+            "get {name} working again on {}; if its data is lost, use {force} to switch to \
              {own}, and restore a backup",
             some_of(&from.hosts)
         ))
@@ -180,19 +182,20 @@ fn missing_copy(
     gap: Gap,
     how_to_move: &str,
 ) -> FailedCheck {
+    let force = plan.advice().force();
     let (host, own) = (some_of(&from.hosts), &plan.cluster.hostname);
     let hint = cache_hint(plan, name);
     let (code, remedy) = match gap {
         Gap::Empty => (
             Code::EmptyCopy,
-            format!("{how_to_move}; to start empty and restore a backup, use --force{hint}"),
+            format!("{how_to_move}; to start empty and restore a backup, use {force}{hint}"),
         ),
         _ => (
             Code::OutdatedCopy,
             format!(
-                "if {own} has the current data, use --force, which keeps all volumes; otherwise \
+                "if {own} has the current data, use {force}, which keeps all volumes; otherwise \
                  back up the files on {own}, replace them with a new copy from {host}, and then \
-                 use --force"
+                 use {force}"
             ),
         ),
     };
@@ -222,6 +225,7 @@ fn relocation(
     to: Option<MountSource>,
     gap: Gap,
 ) -> FailedCheck {
+    let force = plan.advice().force();
     let MountRecord {
         service,
         path,
@@ -250,9 +254,9 @@ fn relocation(
             _ => String::new(),
         };
         let end = if was_used(plan, to) || gap == Gap::Older {
-            ", then use --force"
+            format!(", then use {force}")
         } else {
-            ""
+            String::new()
         };
         problem
             .because(format!(
@@ -261,13 +265,13 @@ fn relocation(
             ))
             .fix(format!(
                 "change the mount back, or stop {service} and {copy}{end}; {otherwise}, \
-                 use --force{hint}"
+                 use {force}{hint}"
             ))
     } else {
         problem
             .because(format!("the Compose file no longer mounts it at {path}"))
             .fix(format!(
-                "mount {source} at {path} again; if {name} no longer uses that path, use --force"
+                "mount {source} at {path} again; if {name} no longer uses that path, use {force}"
             ))
     };
     let new = to.map(|to| to.to_string()).unwrap_or_default();
@@ -281,6 +285,7 @@ fn detached_volume(
     from: &MountRecord,
     to: Option<&MountSource>,
 ) -> Problem {
+    let force = plan.advice().force();
     let path = &from.path;
     let problem = problem.because(format!(
         "the container that had it at {path} was removed after `sidecar down`"
@@ -288,12 +293,12 @@ fn detached_volume(
     let Some(to) = to else {
         return problem.fix(format!(
             "to keep the data, mount a named volume at {path}, and the next run shows how to fill \
-             it; to start empty, use --force"
+             it; to start empty, use {force}"
         ));
     };
     problem
         .fix(format!(
-            "to start empty, use --force; to keep the data, run this on {}",
+            "to start empty, use {force}; to keep the data, run this on {}",
             plan.cluster.hostname
         ))
         .run(format!(
@@ -304,6 +309,7 @@ fn detached_volume(
 }
 
 fn redirection(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCheck {
+    let force = plan.advice().force();
     let what = format!(
         "{name} would no longer find its data on {}",
         plan.cluster.hostname
@@ -314,12 +320,13 @@ fn redirection(plan: &Plan<'_>, name: &str, title: &str, path: &str) -> FailedCh
         ))
         .fix(format!(
             "change {title} back; or stop {name}, move the files to the new path, and use \
-             --force"
+             {force}"
         ));
     FailedCheck::new(Code::Relocation, [name, path, title], problem)
 }
 
 fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
+    let force = plan.advice().force();
     let own = &plan.cluster.hostname;
     let (add, hint) = (plan.advice().add(name, own), cache_hint(plan, name));
     let problem = Problem::failed(
@@ -329,7 +336,7 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
     let cause = format!("clients would lose access to the data in {source}");
     let problem = match plan.home_elsewhere(name) {
         None => problem.because(cause).fix(format!(
-            "{add}; if another host has the current data, use --force, which keeps all \
+            "{add}; if another host has the current data, use {force}, which keeps all \
              volumes{hint}"
         )),
         Some(home) if has_handed_over(plan, name, plan.container(name)) => problem
@@ -337,7 +344,9 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
                 "{name} has moved to {}, and its old data is in {source}",
                 home.host
             ))
-            .fix("save what you still need from that volume, and then use --force"),
+            .fix(format!(
+                "save what you still need from that volume, and then use {force}"
+            )),
         Some(home) => problem
             .because(format!(
                 "sidecar routes {name} to {} ({}), so {cause}",
@@ -345,7 +354,7 @@ fn departure(plan: &Plan<'_>, name: &str, source: &str) -> FailedCheck {
                 home.reason.explanation()
             ))
             .fix(format!(
-                "if {} has the current data, use --force; otherwise {add}, but first switch \
+                "if {} has the current data, use {force}; otherwise {add}, but first switch \
                  clients back by running this on {own}",
                 home.host
             ))
@@ -376,6 +385,7 @@ fn second_writer(
 }
 
 fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> FailedCheck {
+    let force = plan.advice().force();
     let own = &plan.cluster.hostname;
     let what = format!(
         "{} had its data on {own}, but that data is gone",
@@ -388,7 +398,7 @@ fn lost_home(plan: &Plan<'_>, name: &str, mount: &Mount) -> FailedCheck {
             explained(Gap::Empty)
         ))
         .fix(format!(
-            "copy the data back to {own}; to start empty and restore a backup, use --force"
+            "copy the data back to {own}; to start empty and restore a backup, use {force}"
         ));
     FailedCheck::new(Code::EmptyCopy, [name, own], problem)
 }

@@ -19,6 +19,8 @@ use super::tree::at;
 /// Git's mode of a symbolic link.
 pub const LINK: u32 = 0o120_000;
 pub const EXECUTABLE: u32 = 0o100;
+/// Maximum size of a file that [`quick_id`] reads.
+pub const HASHED_BYTES_MAX: u64 = 4 << 20;
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Content {
@@ -100,7 +102,6 @@ pub(super) fn copy_owner(model: &Path, path: &Path) {
 /// An ID by which two machines compare a file; empty if there is none, and `None` if it is unreadable. For a large file, the size
 /// has to do.
 pub fn quick_id(path: &Path) -> Option<String> {
-    const HASHED_BYTES_MAX: u64 = 4 << 20;
     match path.metadata() {
         Ok(file) if file.len() > HASHED_BYTES_MAX => Some(file.len().to_string()),
         Ok(_) => Some(

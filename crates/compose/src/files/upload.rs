@@ -419,6 +419,13 @@ impl Upload {
             .map(|change| change.path.clone())
     }
 
+    /// Whether the checkout decides what the host has at a path.
+    pub fn manages(&self, path: &str) -> bool {
+        let is_hosts_own = self.manifest.excludes(path)
+            || self.manifest.absent.iter().any(|absent| absent == path);
+        !is_hosts_own && (self.manifest.entry(path).is_some() || self.is_of_project(path))
+    }
+
     fn is_of_project(&self, path: &str) -> bool {
         self.manifest
             .entry(path)

@@ -11,20 +11,34 @@ pub enum Advice {
     /// `sidecar compose` or `sidecar deploy`, typed on the host.
     Deploy,
     Up,
+    /// `sidecar up --move-data`, in which `--force` overrides no check of data.
+    Move,
     /// `sidecar up SERVICE`, which rejects `--move-data` and `--remove-orphans`.
     PartialUp,
 }
 
 impl Advice {
     pub fn for_stage(stage: Option<&Stage>) -> Self {
-        stage.map_or(Self::Deploy, |stage| Self::for_up(&stage.subjects))
+        stage.map_or(Self::Deploy, |stage| {
+            Self::for_up(&stage.subjects, stage.has_move_flag)
+        })
     }
 
-    pub fn for_up(services: &[String]) -> Self {
-        if services.is_empty() {
+    pub fn for_up(services: &[String], moves_data: bool) -> Self {
+        if moves_data {
+            Self::Move
+        } else if services.is_empty() {
             Self::Up
         } else {
             Self::PartialUp
+        }
+    }
+
+    /// The flag that overrides a check of data.
+    pub fn force(self) -> &'static str {
+        match self {
+            Self::Move => "--force instead of --move-data",
+            Self::Deploy | Self::Up | Self::PartialUp => "--force",
         }
     }
 
@@ -47,7 +61,7 @@ impl Advice {
     /// How to pass a flag that applies to the whole project.
     pub fn project_flag(self, flag: &str) -> String {
         match self {
-            Self::Deploy | Self::Up => format!("add {flag}"),
+            Self::Deploy | Self::Up | Self::Move => format!("add {flag}"),
             Self::PartialUp => format!("add {flag} and pass no service names"),
         }
     }

@@ -103,12 +103,7 @@ impl FailedCheck {
 
     /// The text to print. Once the user has overridden the check, a remedy would read like a refusal.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
-        if !self.may_override(options) {
-            let remedy = &self.problem.remedy;
-            let remedy = remedy.replace("use --force", "use --force instead of --move-data");
-            return self.problem.fix(remedy);
-        }
-        match options.force {
+        match options.force && self.may_override(options) {
             true => self.problem.demoted().fix("").run(""),
             false => self.problem,
         }

@@ -11,7 +11,7 @@ use crate::{
         doubts::doubts,
         local::{record_mounts, relocates},
     },
-    options::DeployOptions,
+    options::Stage,
     project::MountRecord,
 };
 
@@ -62,7 +62,7 @@ pub(super) fn running(source: &str) -> LocalContainer {
 }
 
 fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalContainer]) -> bool {
-    let plan = Plan::new(project, names("db"), None, cluster, containers);
+    let mut plan = Plan::new(project, names("db"), None, cluster, containers);
     let failed_checks = preflight::failed_checks(&plan, containers);
     for check in &failed_checks {
         let text = check.problem.to_string();
@@ -70,14 +70,19 @@ fn is_refused(project: &Project, cluster: &ClusterFacts, containers: &[LocalCont
             text.contains(" /data") && text.contains("use --force"),
             "{text}"
         );
-        for move_data in [false, true] {
-            let options = DeployOptions {
-                move_data,
-                ..DeployOptions::default()
-            };
-            let remedy = check.clone().into_problem(&options).remedy;
-            assert_eq!(remedy.contains("instead of --move-data"), move_data);
-        }
+        assert!(!text.contains("--move-data"), "{text}");
+    }
+    plan.stage = Some(Stage {
+        has_move_flag: true,
+        ..Stage::default()
+    });
+    for check in preflight::failed_checks(&plan, containers) {
+        assert!(
+            check
+                .problem
+                .remedy
+                .contains("use --force instead of --move-data")
+        );
     }
     !failed_checks.is_empty()
 }

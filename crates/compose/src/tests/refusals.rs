@@ -216,7 +216,7 @@ fn changed_mounts() -> String {
     orphan.records[0].service = "postgres".into();
     let new_image = page::section(
         "DataAtRisk: the new image has another PGDATA (deploy and up)",
-        [redirected_by_image("db", "PGDATA", "/data", "/data/18").problem],
+        [redirected_by_image("db", "PGDATA", "/data", "/data/18", Advice::Up).problem],
     );
     [
         remounted("pgdata:/data", Files::None).show(Code::Relocation, "the volume was renamed"),

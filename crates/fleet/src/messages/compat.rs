@@ -1,4 +1,4 @@
-//! The conversions for the messages of version 0.6.0.
+//! The conversions for the messages of earlier versions.
 
 use compose::{
     options::{DeployOptions, Stage},
@@ -112,6 +112,19 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
             is_missing: mount.is_missing,
             ..Input::default()
         }));
+}
+
+/// Hosts before version 0.8.0 suggest `--force` in these exact words, even beside `--move-data`.
+pub(crate) fn reword_force(report: &mut HostReport, advice: Advice) {
+    let checks = report
+        .failed_checks
+        .iter_mut()
+        .filter(|check| check.is_about_data());
+    for FailedCheck { problem, .. } in checks {
+        problem.remedy = problem
+            .remedy
+            .replace("use --force", &format!("use {}", advice.force()));
+    }
 }
 
 /// In version 0.6.0, only the checks about data have a bare service name as their subject, and all recommend a label.

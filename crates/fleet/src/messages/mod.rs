@@ -28,7 +28,9 @@ pub struct Revision(u32);
 impl Revision {
     /// Adds the requests after [`Request::Logs`], and a second [`Request::Check`].
     pub const V0_7: Self = Self(1);
-    pub const CURRENT: Self = Self::V0_7;
+    /// Adds [`Request::Digest`], and fixes that are worded for `--move-data`.
+    pub const V0_8: Self = Self(2);
+    pub const CURRENT: Self = Self::V0_8;
 }
 
 /// The argument of a session. With it, a host decides on `sudo` before it reads any input.
@@ -116,6 +118,8 @@ pub enum Request {
     Compare,
     /// Answers with the end of the log of the container with this ID, without secrets.
     LastLines(String),
+    /// [`Digest`].
+    Digest(DataMount),
 }
 
 /// A host, before it has seen the release.
@@ -260,6 +264,16 @@ pub struct Input {
 }
 
 impl Input {
+    /// The source that has files which did not come from the checkout. `~` may lead elsewhere than it
+    /// did for the present container.
+    pub(crate) fn original(&self) -> Option<&String> {
+        match self.host_files {
+            HostFiles::Some(_) => Some(&self.mount.source),
+            _ if self.is_sent => None,
+            HostFiles::None | HostFiles::Unknown => self.previous_source.as_ref(),
+        }
+    }
+
     /// Names the source in a message.
     pub(crate) fn title(&self) -> String {
         match &self.project_path {
@@ -287,8 +301,18 @@ pub enum HostFiles {
     #[default]
     Unknown,
     None,
-    /// With a hash of them, unless they are too many or unreadable.
+    /// With a hash of them, unless they are too many, too large or unreadable.
     Some(Option<u64>),
+}
+
+/// Checksums of the files in a mount that did not come from the checkout.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Digest {
+    /// Of their names and sizes.
+    pub listing: String,
+    /// `None` if they are too large to read in a preflight check.
+    pub contents: Option<String>,
 }
 
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]

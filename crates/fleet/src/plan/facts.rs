@@ -2,7 +2,7 @@
 
 use compose::{
     options::{DeployOptions, Stage},
-    rules::{Action, Advice, Data, HostFacts},
+    rules::{Action, Advice, Data},
 };
 use documents::deploys::ServiceStatus;
 use problem::Problem;
@@ -28,13 +28,14 @@ impl UpOptions {
     pub fn request(&self, stage: Stage) -> StageRequest {
         let stage = Stage {
             covers_all_hosts: self.skip.is_empty(),
+            has_move_flag: self.deploy.move_data,
             ..stage
         };
         StageRequest::new(self.deploy.clone(), self.commit.clone(), stage)
     }
 
     pub(crate) fn advice(&self) -> Advice {
-        Advice::for_up(&self.services)
+        Advice::for_up(&self.services, self.deploy.move_data)
     }
 
     pub fn includes(&self, service: &str) -> bool {
@@ -130,23 +131,6 @@ impl Host {
     pub(super) fn data_mounts(&self, name: &str) -> &[DataMount] {
         self.service(name)
             .map_or(&[], |service| &service.data_mounts)
-    }
-
-    pub(super) fn data_facts(&self, name: &str) -> HostFacts<'_> {
-        let mut risks = self.report.failed_checks.clone();
-        risks.retain(|check| check.is_about_data() && check.problem.subject == name);
-        HostFacts {
-            title: &self.destination,
-            member: &self.description.name,
-            data: self.data(name),
-            home: self
-                .service(name)
-                .and_then(|service| service.home.as_deref()),
-            path: self.data_mounts(name).first().map(|mount| &*mount.target),
-            is_placed: has(&self.description.services, name),
-            is_target: has(&self.listed, name),
-            risks,
-        }
     }
 
     /// The services that it has now and not at the end. Those that the project no longer has are orphans.

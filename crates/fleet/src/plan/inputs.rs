@@ -2,11 +2,12 @@
 //!
 //! The data rule covers the mounts in which services store data. This module covers all others.
 
-use compose::rules::{Data, FailedCheck};
+use compose::rules::FailedCheck;
 use problem::{Error, Problem};
 
 use super::{
-    facts::{Host, UpOptions},
+    facts::{Host, UpOptions, has},
+    mounts::writers,
     moves::{self, Location, Move, Storage, Transfer, lack_of_room},
 };
 use crate::messages::{Access, DataMount, HostFiles, Input};
@@ -28,6 +29,8 @@ struct Pair<'a> {
     to: usize,
     old: &'a Input,
     new: &'a Input,
+    /// Another service that writes these files, so that a copy would become outdated.
+    writer: Option<&'a str>,
 }
 
 enum Need {
@@ -42,97 +45,110 @@ pub(crate) fn origin<'a>(hosts: &'a [Host], to: usize, new: &Input) -> Option<(u
     let all = hosts.iter().enumerate().filter(|(from, _)| *from != to);
     let mut all =
         all.flat_map(|(from, host)| host.report.inputs.iter().map(move |old| (from, old)));
+    // A host cannot tell its own files in a volume from those of the image, so an existing copy is always compared.
+    let has_volume = new.mount.is_volume() && matches!(new.host_files, HostFiles::Some(_));
     all.find(|(_, old)| {
         old.is_in_use
             && old.access != Access::Data
             && (&old.mount.service, &old.mount.target) == (&new.mount.service, &new.mount.target)
-            && original(old).is_some()
+            && (old.original().is_some() || has_volume)
     })
 }
 
-/// `~` may lead elsewhere than it did for the present container.
-fn original(input: &Input) -> Option<&String> {
-    match input.host_files {
-        HostFiles::Some(_) => Some(&input.mount.source),
-        HostFiles::None | HostFiles::Unknown => {
-            input.previous_source.as_ref().filter(|_| !input.is_sent)
-        }
-    }
-}
-
-/// A host takes a missing file without `:ro` for a data directory. This corrects its answer by that of a host which has the file.
-pub(crate) fn recognise_missing_files(hosts: &mut [Host]) {
-    let mut stateless = Vec::new();
-    for host in &*hosts {
-        let files = host.report.inputs.iter().filter(|input| {
-            input.is_in_use && input.access == Access::Config && original(input).is_some()
-        });
-        let names = files.map(|input| input.mount.service.clone());
-        stateless.extend(names.filter(|name| host.data(name) == Data::None));
-    }
-    for Host { report, .. } in hosts {
-        for service in &mut report.services {
-            if service.data == Data::Declared && stateless.contains(&service.name) {
-                service.data = Data::None;
-                report
-                    .failed_checks
-                    .retain(|check| check.problem.subject != service.name);
-            }
-        }
-    }
-}
-
 /// Adds to the `moves` and the `failed` checks, and returns the copies.
-pub(crate) fn plan(
+pub(super) fn plan(
     hosts: &[Host],
     options: &UpOptions,
+    storage: &mut dyn Storage,
     moves: &mut Vec<Move>,
     failed: &mut Vec<FailedCheck>,
 ) -> Vec<InputCopy> {
     let mut copies = Vec::new();
     for (to, host) in hosts.iter().enumerate() {
         for new in host.inputs(options) {
+            let name = &new.mount.service;
+            let writers = writers(hosts, new);
+            let carrier = moves
+                .iter_mut()
+                .find(|planned| writers.iter().any(|writer| has(&planned.services, writer)));
+            match carrier {
+                Some(planned) if planned.to == to => {
+                    planned.readers.push(name.clone());
+                    continue;
+                }
+                Some(planned) if planned.from == to => {
+                    failed.extend(left_behind(hosts, planned, new).map(Into::into));
+                }
+                _ => {}
+            }
             let Some((from, old)) = origin(hosts, to, new) else {
                 continue;
             };
-            let (pair, name) = (
-                Pair {
-                    hosts,
-                    from,
-                    to,
-                    old,
-                    new,
-                },
-                &new.mount.service,
-            );
+            let writer = writers
+                .into_iter()
+                .filter(|writer| writer != name)
+                .max_by_key(|writer| host.will_run(writer));
+            let pair = Pair {
+                hosts,
+                from,
+                to,
+                old,
+                new,
+                writer,
+            };
             let is_moving = moves.iter().any(|planned| planned.services.contains(name));
-            match pair.need() {
+            let has_local_writer = writer.is_some_and(|writer| host.will_run(writer));
+            match pair.need(storage) {
                 None => {}
                 // A move takes every writable file of its services along.
                 Some(_) if is_moving && old.access == Access::Config => {}
-                Some(Need::Warning(relation)) => failed.push(pair.warning(relation).into()),
-                Some(Need::Copy | Need::Move) if !options.deploy.move_data => {
-                    failed.push(pair.refusal(options).into());
+                Some(Need::Move) if options.deploy.move_data => {
+                    moves::add(moves, hosts, name, from, to);
                 }
-                Some(Need::Move) => moves::add(moves, hosts, name, from, to),
-                Some(Need::Copy) => {
-                    failed.extend(old.is_written.then(|| {
-                        pair.warning("becomes a separate copy of the one")
-                            .fix(format!(
-                                "if {name} writes to it, list {name} under one host only"
-                            ))
-                            .into()
-                    }));
+                Some(Need::Copy) if options.deploy.move_data => {
+                    if old.is_written || (writer.is_some() && !has_local_writer) {
+                        failed.push(pair.separate_copy().into());
+                    }
                     copies.push(pair.copy());
                 }
+                // The data rule decides which files that service has on this host.
+                Some(_) if has_local_writer => {}
+                Some(Need::Warning(relation)) => failed.push(pair.warning(relation).into()),
+                Some(Need::Copy | Need::Move) => failed.push(pair.refusal(options).into()),
             }
         }
     }
     copies
 }
 
+/// Warns of a service that stays on its host, while the data that it reads moves away.
+fn left_behind(hosts: &[Host], planned: &Move, input: &Input) -> Option<Problem> {
+    if input.is_sent && input.original().is_none() {
+        return None;
+    }
+    let name = &input.mount.service;
+    let [from, to] = [planned.from, planned.to].map(|host| &hosts[host].destination);
+    let writers = planned.services.join(", ");
+    let problem = Problem::warning(
+        PART,
+        format!(
+            "{name} keeps reading the old copy of {} on {from}",
+            input.title()
+        ),
+    );
+    Some(
+        problem
+            .because(format!("the data moves to {to} with {writers}"))
+            .fix(same_host(name, &writers)),
+    )
+}
+
+fn same_host(reader: &str, writer: &str) -> String {
+    format!("list {reader} and {writer} under the same host in sidecar.yaml")
+}
+
 impl Pair<'_> {
-    fn need(&self) -> Option<Need> {
+    fn need(&self, storage: &mut dyn Storage) -> Option<Need> {
         let (old, new) = (self.old, self.new);
         let runs = |host: &Host| host.will_run(&new.mount.service);
         let is_handed_over = !runs(&self.hosts[self.from])
@@ -143,31 +159,54 @@ impl Pair<'_> {
         if secrets.any(|file| Some(&file.path) == new.project_path.as_ref()) {
             return None;
         }
-        Some(match (old.host_files, new.host_files) {
-            (_, HostFiles::Unknown) => return None,
-            (_, HostFiles::None) if new.is_in_use && new.is_sent => return None,
-            (_, HostFiles::None) if new.is_in_use => Need::Warning("is empty, unlike the one"),
+        Some(match new.host_files {
+            HostFiles::Unknown => return None,
+            HostFiles::None if new.is_in_use && new.is_sent => return None,
+            HostFiles::None if new.is_in_use => Need::Warning("is empty, unlike the one"),
             // Beside the files of the checkout, those of the host may be mere leftovers.
-            (_, HostFiles::None) if new.is_sent && !old.is_written => {
+            HostFiles::None if new.is_sent && !old.is_written => {
                 Need::Warning("lacks the untracked files that it has")
             }
-            (_, HostFiles::None) if may_move => Need::Move,
-            (_, HostFiles::None) => Need::Copy,
-            (HostFiles::Some(Some(theirs)), HostFiles::Some(Some(own)))
-                if theirs != own && (!new.is_in_use || is_handed_over) =>
-            {
-                match may_move && old.is_written {
-                    true => Need::Move,
-                    false => Need::Warning("differs from the one"),
+            HostFiles::None if may_move => Need::Move,
+            HostFiles::None => Need::Copy,
+            HostFiles::Some(_) if new.is_in_use && !is_handed_over => return None,
+            HostFiles::Some(_) => match self.are_equal(storage) {
+                Some(true) => return None,
+                Some(false) if may_move && old.is_written => Need::Move,
+                Some(false) => Need::Warning("differs from the one"),
+                None => {
+                    Need::Warning("may be outdated, because it cannot be compared with the one")
                 }
-            }
-            (_, HostFiles::Some(_)) => return None,
+            },
         })
+    }
+
+    /// Compares the files of both hosts; `None` if they are unreadable or too large.
+    fn are_equal(&self, storage: &mut dyn Storage) -> Option<bool> {
+        if let (HostFiles::Some(Some(old)), HostFiles::Some(Some(new))) =
+            (self.old.host_files, self.new.host_files)
+        {
+            return Some(old == new);
+        }
+        let Transfer { source, target, .. } = self.copy().transfer;
+        let old = storage.digest(Location {
+            host: self.from,
+            mount: &source,
+        })?;
+        let new = storage.digest(Location {
+            host: self.to,
+            mount: &target,
+        })?;
+        Some(old.listing == new.listing && old.contents? == new.contents?)
     }
 
     fn copy(&self) -> InputCopy {
         let source = DataMount {
-            source: original(self.old).cloned().unwrap_or_default(),
+            source: self
+                .old
+                .original()
+                .unwrap_or(&self.old.mount.source)
+                .clone(),
             ..self.old.mount.clone()
         };
         InputCopy {
@@ -191,14 +230,22 @@ impl Pair<'_> {
             "{name} would start on {to} without the content of {}",
             self.new.title()
         );
-        let cause = match self.old.is_written {
-            true => format!("it was modified on {from}, so it may be data"),
-            false => format!("only {from} has it"),
-        };
-        let fix = format!(
-            "to copy it, {}; if {name} does not need it on {to}, use --force",
+        let copy = format!(
+            "to copy it, {}",
             options.advice().project_flag("--move-data")
         );
+        let (cause, fix) = match self.writer {
+            Some(writer) => (
+                format!("{writer} writes to it on another host"),
+                same_host(name, writer),
+            ),
+            None if self.old.is_written => (
+                format!("it was modified on {from}, so it may be data"),
+                copy,
+            ),
+            None => (format!("only {from} has it"), copy),
+        };
+        let fix = format!("{fix}; if {name} does not need it on {to}, use --force");
         Problem::failed(PART, what).because(cause).fix(fix)
     }
 
@@ -208,9 +255,22 @@ impl Pair<'_> {
             "{}, which {name} mounts on {to}, {relation} on {from}",
             self.new.title()
         );
-        Problem::warning(PART, what).fix(format!(
-            "if {name} needs the same files, copy them from {from}"
-        ))
+        let fix = match self.writer {
+            Some(writer) => same_host(name, writer),
+            None => format!("copy them from {from}"),
+        };
+        Problem::warning(PART, what).fix(format!("if {name} needs the same files, {fix}"))
+    }
+
+    fn separate_copy(&self) -> Problem {
+        let name = &self.new.mount.service;
+        let warning = self.warning("becomes a separate copy of the one");
+        match self.writer {
+            Some(_) => warning,
+            None => warning.fix(format!(
+                "if {name} writes to it, list {name} under one host only"
+            )),
+        }
     }
 }
 

@@ -1,11 +1,16 @@
 //! The decisions of `sidecar up`, from the facts of all hosts. Pure.
 //!
-//! `membership` finds the hosts that join, `placement` the errors and the services that move, `moves` what they have to copy, and
-//! `schedule` the order. `rollback` knows which moves a failure undoes. `inputs` and `variables` find what a host lacks.
+//! `membership` finds the hosts that join, `placement` the errors in the list of hosts, and
+//! `variables` those that a host lacks. `data` decides what moves or is copied, with the help of
+//! `mounts`, `inputs`, `moves` and `conflicts`. `schedule` has the order of the steps, and
+//! `rollback` knows which moves a failure undoes.
 
+mod conflicts;
+pub mod data;
 mod facts;
 pub mod inputs;
 pub mod membership;
+mod mounts;
 pub mod moves;
 pub mod placement;
 pub mod rollback;

@@ -4,13 +4,12 @@
 
 use std::{collections::BTreeMap, path::Path};
 
-use compose::rules::{Advice, Data, FailedCheck, data::redirected_by_image};
-use host::text::some_of;
+use compose::rules::{Advice, FailedCheck, data::redirected_by_image};
 use jiff::Timestamp;
 use problem::{Error, Problem, shell_word};
 
-use super::facts::{Host, has, services};
-use crate::messages::{DataMount, Extent};
+use super::facts::Host;
+use crate::messages::{DataMount, Digest, Extent};
 
 /// Services whose data goes from one host to another. They share files or a namespace, so they stop together.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -19,6 +18,8 @@ pub struct Move {
     pub to: usize,
     pub services: Vec<String>,
     pub transfers: Vec<Transfer>,
+    /// The services that mount a part of the data, and so start on the new host only after the copy.
+    pub readers: Vec<String>,
     /// Whether the old host has running containers that a rollback can restart.
     pub is_reversible: bool,
 }
@@ -43,6 +44,9 @@ pub trait Storage {
     fn measure(&mut self, location: Location<'_>) -> Result<Extent, Error>;
     /// Whether both are the same files, as with NFS; `None` if the hosts cannot tell.
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool>;
+
+    /// Returns `None` if the host cannot read the files, or is too old for this request.
+    fn digest(&mut self, location: Location<'_>) -> Option<Digest>;
 }
 
 /// Adds the move of a service, merged with the moves of the services that share something with it.
@@ -63,83 +67,17 @@ pub(super) fn add(moves: &mut Vec<Move>, hosts: &[Host], name: &str, from: usize
     let related = moves.extract_if(.., |other| {
         (other.from, other.to) == (from, to) && other.services.iter().any(is_related)
     });
-    let services = related
-        .flat_map(|other| other.services)
-        .chain([name.to_owned()])
-        .collect();
-    moves.push(Move {
+    let mut merged = Move {
         from,
         to,
-        services,
         ..Move::default()
-    });
-}
-
-/// Says how to move a service, including what has to change before [`preflight`] accepts `--move-data`.
-pub(super) fn how_to_move(name: &str, old: &Host, new: &Host, advice: Advice) -> String {
-    let (mounts, to) = (old.data_mounts(name), &new.destination);
-    let flag = advice.project_flag("--move-data");
-    let is_project =
-        |mount: &&DataMount| Path::new(&old.description.directory).starts_with(&mount.source);
-    let has_target = |mount: &DataMount| {
-        new.data_mounts(name)
-            .iter()
-            .any(|other| other.target == mount.target)
     };
-    let unmatched = Vec::from_iter(mounts.iter().filter(|mount| !has_target(mount)));
-    if let Some(mount) = mounts.iter().find(is_project) {
-        format!(
-            "{} is the whole project directory, which cannot be moved, so mount it with :ro",
-            mount.target
-        )
-    } else if mounts.is_empty() || !unmatched.iter().all(|mount| mount.is_anonymous()) {
-        format!(
-            "sidecar can only move bind mounts and local named volumes that keep their path, so \
-             copy the data to {to} yourself and use --force"
-        )
-    } else if !unmatched.is_empty() {
-        let paths = some_of(unmatched.iter().map(|mount| &mount.target));
-        format!(
-            "the data is in an anonymous volume, so to move it, first mount a named volume at \
-             {paths} in the Compose file, and then {flag}"
-        )
-    } else if new.data(name) == Data::HandedOver {
-        format!(
-            "to move the data, first move any old copy on {to} to a backup directory, and then \
-             {flag}"
-        )
-    } else {
-        format!("to move the data, {flag}, which stops {name} during the copy")
+    for other in related {
+        merged.services.extend(other.services);
+        merged.readers.extend(other.readers);
     }
-}
-
-/// A new host takes the files that it finds in shared storage for a second copy. This corrects its answer.
-pub fn recognise_shared_storage(hosts: &mut [Host], storage: &mut dyn Storage) {
-    let names: Vec<_> = services(hosts)
-        .iter()
-        .map(|service| service.name.clone())
-        .collect();
-    for name in &names {
-        let holders = (0..hosts.len()).filter(|host| hosts[*host].data(name) == Data::Here);
-        let (running, idle): (Vec<_>, Vec<_>) =
-            holders.partition(|host| has(&hosts[*host].description.services, name));
-        let [home] = running[..] else { continue };
-        for host in idle {
-            let is_shared_or_empty = |mount| {
-                let target = Location { host, mount };
-                let source = counterpart(hosts, home, mount);
-                source.and_then(|source| storage.is_shared(source, target)) == Some(true)
-                    || storage.measure(target).is_ok_and(|extent| !extent.has_data)
-            };
-            let data_mounts = hosts[host].data_mounts(name);
-            if !data_mounts.is_empty() && data_mounts.iter().all(is_shared_or_empty) {
-                let services = hosts[host].report.services.iter_mut();
-                services
-                    .filter(|service| service.name == *name)
-                    .for_each(|service| service.data = Data::Declared);
-            }
-        }
-    }
+    merged.services.push(name.to_owned());
+    moves.push(merged);
 }
 
 /// Fills in the transfers of the moves. Returns errors and warnings.
@@ -365,56 +303,16 @@ fn within<'a>(outer: &DataMount, inner: &'a DataMount) -> Option<&'a Path> {
 }
 
 /// The mount that the same service has at the same path on another host.
-fn counterpart<'a>(hosts: &'a [Host], host: usize, of: &DataMount) -> Option<Location<'a>> {
+pub(super) fn counterpart<'a>(
+    hosts: &'a [Host],
+    host: usize,
+    of: &DataMount,
+) -> Option<Location<'a>> {
     let mut data_mounts = hosts[host].data_mounts(&of.service).iter();
     Some(Location {
         host,
         mount: data_mounts.find(|mount| mount.target == of.target)?,
     })
-}
-
-/// Adds the size and last write of each copy to an error about a service that has several. Only root can measure volumes.
-pub fn describe_copies(problem: &mut Problem, hosts: &[Host], storage: &mut dyn Storage) {
-    let name = &problem.subject;
-    let listed: Vec<_> = hosts
-        .iter()
-        .filter(|host| has(&host.listed, name))
-        .map(|host| &host.destination)
-        .collect();
-    let has_copy = |host: &usize| match hosts[*host].data(name) {
-        Data::Here => true,
-        Data::HandedOver => listed == [&hosts[*host].destination],
-        Data::None | Data::Declared => false,
-    };
-    let holders: Vec<_> = (0..hosts.len()).filter(has_copy).collect();
-    if holders.len() < 2 {
-        return;
-    }
-    let (mut copies, mut earlier_home) = (Vec::new(), None);
-    for host in holders {
-        let destination = &hosts[host].destination;
-        let is_current = hosts[host].data(name) == Data::Here;
-        for mount in hosts[host].data_mounts(name) {
-            let extent = storage.measure(Location { host, mount }).ok();
-            if let Some(extent) = extent.filter(|extent| is_current || extent.has_data) {
-                copies.push(format!(
-                    "{} on {destination}: {}",
-                    mount.source,
-                    summary(&extent)
-                ));
-                earlier_home = earlier_home.or_else(|| (!is_current).then_some(destination));
-            }
-        }
-    }
-    if !copies.is_empty() {
-        problem.cause += &format!(" ({})", copies.join("; "));
-    }
-    if let Some(host) = earlier_home {
-        problem.remedy = format!(
-            "to return to the earlier data on {host}, add --force, which keeps both copies; {}",
-            problem.remedy
-        );
-    }
 }
 
 /// Warns of services that would get another image under the same tag, which may reject or upgrade their data.
@@ -449,7 +347,7 @@ pub fn image_warnings(planned: &Move, hosts: &[Host]) -> Vec<Problem> {
     planned.services.iter().filter_map(warning).collect()
 }
 
-/// Refuses a move if the image on the new host looks for the data at another path.
+/// Refuses a move if the container on the new host would look for the data at another path.
 pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
     let check = |Transfer { source, .. }: &Transfer| {
         let [old, new] = [planned.from, planned.to]
@@ -458,13 +356,14 @@ pub fn redirections(planned: &Move, hosts: &[Host]) -> Vec<FailedCheck> {
             let new = new?.get(variable)?;
             let is_redirected =
                 Path::new(old).starts_with(&source.target) && Path::new(old) != Path::new(new);
-            is_redirected.then(|| redirected_by_image(&source.service, variable, old, new))
+            is_redirected
+                .then(|| redirected_by_image(&source.service, variable, old, new, Advice::Move))
         })
     };
     planned.transfers.iter().filter_map(check).collect()
 }
 
-fn summary(extent: &Extent) -> String {
+pub(super) fn summary(extent: &Extent) -> String {
     match extent
         .last_write
         .and_then(|seconds| Timestamp::from_second(seconds).ok())

@@ -1,17 +1,12 @@
-//! The rules for the whole project: each service has a host, and its data has one.
+//! The rules for the whole project: each service has a host, and the hosts agree on the files.
 
-use std::path::Path;
-
-use compose::rules::{Copying, Data, FailedCheck, data};
+use compose::rules::Data;
 use host::text::some_of;
 use problem::Problem;
 
-use super::{
-    facts::{Host, UpOptions, services},
-    moves::{self, Move},
-};
+use super::facts::{Host, UpOptions, services};
 use crate::{
-    messages::{HostFile, Service},
+    messages::HostFile,
     project::{Settings, settings::unknown},
 };
 
@@ -57,38 +52,6 @@ pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Op
         "if it is the same project, add `name: {other}` to {}; otherwise add `name: {project}`",
         settings.title
     )))
-}
-
-/// Only containers show the directory of plain Compose. Without any, a project would leave the data in that directory behind.
-pub fn lost_directory(hosts: &[Host]) -> Option<FailedCheck> {
-    if hosts
-        .iter()
-        .any(|host| !host.description.services.is_empty())
-    {
-        return None;
-    }
-    let mut taken_down = hosts.iter().filter(|host| host.description.was_taken_down);
-    taken_down.find_map(|host| {
-        let directory = &host.description.directory;
-        let services = host.report.services.iter();
-        let mount = services
-            .filter(|service| service.data == Data::Declared)
-            .flat_map(|service| &service.data_mounts)
-            .find(|mount| Path::new(&mount.source).starts_with(directory))?;
-        let what =
-            "cannot find the project's previous directory, because its containers were removed";
-        let problem = Problem::failed(&host.destination, what)
-            .because(format!(
-                "{} may have data in that directory, and would start with an empty {}",
-                mount.service, mount.source
-            ))
-            .fix(format!(
-                "run `docker compose up -d` in the previous directory on {}, and then run this \
-                 command again",
-                host.destination
-            ));
-        Some(FailedCheck::data_at_risk(&mount.service, problem))
-    })
 }
 
 /// The errors in the names of services.
@@ -254,38 +217,4 @@ pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
         .filter(|name| hosts.iter().all(|host| host.data(name) != Data::Here))
         .filter_map(empty_start)
         .collect()
-}
-
-/// Applies the data rule to every service. Returns the moves, and adds the failed checks of all kinds.
-pub fn moves(hosts: &[Host], options: &UpOptions, failed: &mut Vec<FailedCheck>) -> Vec<Move> {
-    let copying = if options.deploy.move_data {
-        Copying::Requested
-    } else {
-        Copying::No
-    };
-    let mut moves = Vec::new();
-    for Service { name, .. } in services(hosts) {
-        let facts = Vec::from_iter(hosts.iter().map(|host| host.data_facts(name)));
-        // A service that the run leaves out changes no host.
-        if !options.includes(name) {
-            failed.extend(facts.into_iter().flat_map(|host| host.risks));
-            continue;
-        }
-        let mut decision = data::apply(name, &facts, copying, options.advice());
-        if let Some((from, to)) = decision.change_of_home {
-            for FailedCheck { problem, .. } in &mut decision.failed_checks {
-                let how = moves::how_to_move(name, &hosts[from], &hosts[to], options.advice());
-                problem.remedy = match hosts[to].data(name) {
-                    // Data that was moved before is not a cache.
-                    Data::HandedOver => how,
-                    _ => format!("{how}; {}", problem.remedy),
-                };
-            }
-            moves::add(&mut moves, hosts, name, from, to);
-        }
-        failed.extend(decision.failed_checks);
-    }
-    let of_hosts = hosts.iter().flat_map(|host| &host.report.failed_checks);
-    failed.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
-    moves
 }

@@ -191,7 +191,7 @@ impl<'a> Scheduler<'a> {
         };
         self.open_moves
             .iter()
-            .position(|open| open.services.iter().any(is_concerned))
+            .position(|open| open.services.iter().chain(&open.readers).any(is_concerned))
     }
 
     fn begin_move(&mut self, position: usize, ready: &mut Vec<Assignment<'a>>) {

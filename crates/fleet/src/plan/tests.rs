@@ -11,6 +11,7 @@ use proptest::prelude::*;
 
 use super::{
     Host, UpOptions,
+    data::{self, DataPlan},
     membership::{self, Joining},
     placement,
     schedule::{self, RunStep},
@@ -36,6 +37,24 @@ fn with_move_data(move_data: bool) -> UpOptions {
     let mut options = UpOptions::default();
     options.deploy.move_data = move_data;
     options
+}
+
+/// Plans a run in which only the first host has files.
+fn data_plan(hosts: &[Host], move_data: bool) -> DataPlan {
+    data::plan(
+        hosts,
+        "shop",
+        &with_move_data(move_data),
+        &mut moves::separate_disks(0),
+    )
+}
+
+fn all_problems(plan: DataPlan) -> Vec<Problem> {
+    plan.failed_checks
+        .into_iter()
+        .map(|check| check.problem)
+        .chain(plan.problems)
+        .collect()
 }
 
 /// Sets are bits.
@@ -183,13 +202,8 @@ fn with_database(listed_on: &[usize]) -> Vec<Host> {
 #[test]
 fn data_has_one_host_and_moves_only_on_request() {
     let failed_checks = |listed_on: &[usize], moves_data| {
-        let mut failed_checks = Vec::new();
-        placement::moves(
-            &with_database(listed_on),
-            &with_move_data(moves_data),
-            &mut failed_checks,
-        );
-        failed_checks
+        data_plan(&with_database(listed_on), moves_data)
+            .failed_checks
             .into_iter()
             .map(|check| check.problem.what)
             .collect::<String>()
@@ -229,8 +243,11 @@ fn accepted_run_leads_callers_to_the_only_copy() {
         for moves_data in [false, true] {
             let case = format!("from {holders:?} to {targets:?}, --move-data={moves_data}");
             let options = with_move_data(moves_data);
-            let mut failed_checks = Vec::new();
-            let moves = placement::moves(&hosts, &options, &mut failed_checks);
+            let DataPlan {
+                moves,
+                failed_checks,
+                ..
+            } = data_plan(&hosts, moves_data);
             let is_copied = moves_data
                 && moves
                     .iter()
@@ -253,7 +270,9 @@ fn project_that_is_down_does_not_leave_the_data_in_its_directory() {
         hosts[1].description.directory = "/srv/shop".into();
         hosts[1].report.services[0].data_mounts[0].source = "/srv/shop/rows".into();
         change(&mut hosts);
-        placement::lost_directory(&hosts).is_some()
+        all_problems(data_plan(&hosts, false))
+            .iter()
+            .any(|problem| problem.what.contains("previous directory"))
     };
     assert!(is_refused(|_| {}));
     assert!(!is_refused(
@@ -304,7 +323,7 @@ fn only_a_host_that_is_alone_joins() {
 #[test]
 fn home_moves_also_to_a_copy_that_needs_no_start() {
     let (hosts, options) = (with_database(&[1]), UpOptions::default());
-    let moves = placement::moves(&hosts, &options, &mut Vec::new());
+    let moves = data_plan(&hosts, false).moves;
     assert!(matches!(
         schedule::steps(&hosts, &moves, &options)[..],
         [RunStep::Move(_), RunStep::Release(_)]

@@ -6,7 +6,7 @@ use problem::{Error, Problem};
 
 use super::hosts::Hosts;
 use crate::{
-    messages::{Extent, Request, Revision},
+    messages::{Digest, Extent, Request, Revision},
     plan::{
         Move, UpOptions,
         inputs::InputCopy,
@@ -22,6 +22,13 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 impl Storage for Vec<Session> {
     fn measure(&mut self, Location { host, mount }: Location<'_>) -> Result<Extent, Error> {
         self[host].ask(&Request::Measure(mount.clone()))
+    }
+
+    fn digest(&mut self, Location { host, mount }: Location<'_>) -> Option<Digest> {
+        if self[host].revision < Revision::V0_8 {
+            return None;
+        }
+        self[host].ask(&Request::Digest(mount.clone())).ok()
     }
 
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool> {

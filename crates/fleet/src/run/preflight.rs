@@ -12,9 +12,8 @@ use crate::{
     messages::{Request, Revision, compat},
     name,
     plan::{
-        Host, Joining, Move, RunStep, UpOptions,
-        inputs::{self, InputCopy},
-        membership, moves, placement, schedule, variables,
+        Host, Joining, Move, RunStep, UpOptions, data, inputs::InputCopy, membership, placement,
+        schedule, variables,
     },
     project::{Checkout, NameSource},
 };
@@ -154,6 +153,9 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
         if host.description.revision < Revision::V0_7 {
             compat::upgrade_report(&mut host.report);
         }
+        if host.description.revision < Revision::V0_8 {
+            compat::reword_force(&mut host.report, options.advice());
+        }
     });
 }
 
@@ -165,25 +167,9 @@ fn check_data(
     mut failed_checks: Vec<FailedCheck>,
     state: &str,
 ) -> Result<Transfers, Error> {
-    let storage = &mut hosts.sessions;
-    inputs::recognise_missing_files(&mut hosts.facts);
-    moves::recognise_shared_storage(&mut hosts.facts, storage);
-    failed_checks.extend(placement::lost_directory(&hosts.facts));
-    let mut moves = placement::moves(&hosts.facts, options, &mut failed_checks);
-    for check in failed_checks.iter_mut().filter(|check| !check.is_warning()) {
-        moves::describe_copies(&mut check.problem, &hosts.facts, storage);
-    }
-    let mut copies = inputs::plan(&hosts.facts, options, &mut moves, &mut failed_checks);
-    let errors = inputs::preflight(&mut copies, &hosts.facts, storage);
-    hosts
-        .problems
-        .extend(errors.unwrap_or_else(|error| vec![*error.problem]));
-    if options.deploy.move_data {
-        let problems = moves::preflight(&mut moves, &hosts.facts, project, storage);
-        hosts
-            .problems
-            .extend(problems.unwrap_or_else(|error| vec![*error.problem]));
-    }
+    let plan = data::plan(&hosts.facts, project, options, &mut hosts.sessions);
+    failed_checks.extend(plan.failed_checks);
+    hosts.problems.extend(plan.problems);
     let options = &options.deploy;
     let may_pass = |check: &FailedCheck| check.is_warning() || check.may_override(options);
     let may_force = !hosts.has_errors() && failed_checks.iter().all(may_pass);
@@ -196,5 +182,8 @@ fn check_data(
         hosts.problems.push(check.into_problem(options));
     }
     hosts.conclude(&format!("{state}{hint}"))?;
-    Ok(Transfers { copies, moves })
+    Ok(Transfers {
+        copies: plan.copies,
+        moves: plan.moves,
+    })
 }

@@ -51,7 +51,7 @@ pub fn prepare(
             .iter_mut()
             .filter(|error| error.code == Some(Code::BuildFailed))
         {
-            error.remedy = warning.to_string();
+            *error = error.clone().fix(warning.to_string());
         }
     }
     for host in &hosts.facts {
@@ -124,15 +124,12 @@ pub fn run(
         let checked =
             scope_before(step).map_or(Ok(()), |scope| verify::require(hosts, scope, options));
         let failed = checked.is_ok().then_some(step);
-        if let Err(mut error) = checked.and_then(|()| run_step(hosts, step, options)) {
+        if let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) {
             let run = FailedRun {
                 completed: &steps[..position],
                 failed,
             };
-            let mut sentences = moves::roll_back(hosts, &run, options);
-            sentences.extend(Some(error.problem.remedy).filter(|remedy| !remedy.is_empty()));
-            error.problem.remedy = sentences.join("; ");
-            return Err(error);
+            return Err(error.with_outcome(&moves::roll_back(hosts, &run, options).join("; ")));
         }
     }
     if options.services.is_empty() {

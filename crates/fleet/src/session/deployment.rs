@@ -220,8 +220,7 @@ impl Deployment {
         let view = self.upload.scratch.path.join(VIEW);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
         if error.problem.cause.contains("no such file") {
-            error.problem.remedy =
-                "add the missing file to your checkout, or create it on the host".to_owned();
+            return error.fix("add the missing file to your checkout, or create it on the host");
         }
         error
     }

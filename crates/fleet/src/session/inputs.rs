@@ -11,7 +11,7 @@ use compose::{
     engine::volumes::has_own_files,
     files::{
         self, Directory, below,
-        content::{Content, quick_id},
+        content::{Content, HASHED_BYTES_MAX, quick_id},
         scratch::VIEW,
         tree::{is_placeholder, sample},
     },
@@ -218,6 +218,9 @@ impl<'a> Inspector<'a> {
                     if (metadata.is_file() || metadata.is_symlink())
                         && !is_from_checkout(&file) =>
                 {
+                    if metadata.len() > HASHED_BYTES_MAX {
+                        return HostFiles::Some(None);
+                    }
                     own.push(file);
                 }
                 Err(error) if error.kind() != io::ErrorKind::NotFound => {

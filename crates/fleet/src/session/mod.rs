@@ -11,6 +11,7 @@ mod data;
 mod departure;
 mod deployment;
 mod description;
+mod digest;
 mod down;
 mod inputs;
 pub mod machine;
@@ -158,6 +159,9 @@ impl State {
             }
             Request::Measure(mount) => {
                 return framed(data::measure(deployment?, &mount, &path_of(&mount).await?));
+            }
+            Request::Digest(mount) => {
+                return framed(digest::of(&path_of(&mount).await?, &deployment?.upload));
             }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
             Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),

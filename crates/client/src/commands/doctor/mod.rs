@@ -25,13 +25,13 @@ use clap::Args;
 use config::{AgentFlags, Config, ConfigError, environment};
 use discovery::SourceName;
 use net::api_beacon;
-use problem::{Error, Exit, Finding, Mark, Problem};
+use problem::{Code, Error, Exit, Finding, Mark, Problem};
 
 use super::open_api;
 use crate::{
     api_client::{
         address::{Connection, Place},
-        agent::{Agent, UNREACHABLE},
+        agent::Agent,
         settings::Settings,
     },
     packaged::Packaged,
@@ -69,7 +69,7 @@ pub(super) async fn run(
         (place, _) => Some(place?),
     };
     let mut findings = look(place, config, Some(flags)).await?;
-    let is_unreachable = |finding: &Finding| finding.what.starts_with(UNREACHABLE);
+    let is_unreachable = |finding: &Finding| finding.code == Some(Code::AgentUnreachable);
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {

@@ -359,9 +359,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                  `ports`, or add a `healthcheck`",
             ),
         };
-        let mut error = self.fail_with_logs(container, &reason).await;
-        error.problem.remedy = remedy.to_owned();
-        error
+        self.fail_with_logs(container, &reason).await.fix(remedy)
     }
 
     /// Shows the end of a failed container's log, and returns the failure.

@@ -159,16 +159,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         // Compose would start them.
         self.remove(&stopped).await?;
-        let Err(mut error) = self.scale_up(name, &serving, missing).await else {
+        let Err(error) = self.scale_up(name, &serving, missing).await else {
             return Ok(());
         };
         self.begin_rollback();
         self.discard(&self.added_containers(name, &serving).await?)
             .await?;
-        error.problem.remedy = format!(
+        Err(error.fix(format!(
             "{name} runs the new version; run the command again to give it its old IP address"
-        );
-        Err(error)
+        )))
     }
 
     /// Adds containers of a version that has passed, so they are not watched.

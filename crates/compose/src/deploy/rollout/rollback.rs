@@ -112,12 +112,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
         self.begin(&container.service, &format!("snapshot {name}"));
-        let snapshot = self.engine.save(container).await.map_err(|mut error| {
-            error.problem.remedy = format!(
+        let snapshot = self.engine.save(container).await.map_err(|error| {
+            error.fix(format!(
                 "to deploy without the option to roll back, first run `docker stop {name}` on {}",
                 self.release.plan.cluster.hostname
-            );
-            error
+            ))
         })?;
         let snapshots = &mut self.changes_mut().snapshots;
         snapshots.retain(|earlier| earlier.container.id != container.id);
@@ -338,15 +337,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.restart(&stopped).await
     }
 
-    pub(super) fn with_outcome(&self, mut error: Error, undone: Result<String, Error>) -> Error {
+    pub(super) fn with_outcome(&self, error: Error, undone: Result<String, Error>) -> Error {
         self.end(Ending::of(&undone));
-        let remedy = &mut error.problem.remedy;
-        *remedy = match undone {
-            Ok(outcome) if remedy.is_empty() => outcome,
-            Ok(outcome) => format!("{outcome}; {remedy}"),
-            Err(second) => format!("the rollback failed too ({second}); run the command again"),
-        };
-        error
+        match undone {
+            Ok(outcome) => error.with_outcome(&outcome),
+            Err(second) => error.fix(format!(
+                "the rollback failed too ({second}); run the command again"
+            )),
+        }
     }
 }
 

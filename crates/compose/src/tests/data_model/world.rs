@@ -233,7 +233,7 @@ impl World {
         for check in &decision.failed_checks {
             assert!(check.is_about_data() && !check.problem.to_string().contains("SidecarData"));
         }
-        if !decision.failed_checks.is_empty() {
+        if !decision.failed_checks.is_empty() || decision.conflict.is_some() {
             return false;
         }
         if let Some((from, _)) = decision.change_of_home {

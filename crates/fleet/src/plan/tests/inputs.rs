@@ -1,11 +1,11 @@
-use super::*;
-use crate::{
-    messages::{Access, HostFiles, Input},
-    plan::inputs,
+use super::{
+    moves::{moving, separate_disks},
+    *,
 };
+use crate::messages::{Access, Digest, HostFiles, Input};
 
 /// `web` runs on the first host, which has files for it, and comes to the second.
-fn outcome(stays: bool, move_data: bool, change: fn(&mut Input, &mut Input)) -> &'static str {
+fn with_input(stays: bool, change: fn(&mut Input, &mut Input)) -> Vec<Host> {
     let mount = DataMount {
         service: "web".into(),
         ..DataMount::default()
@@ -30,8 +30,16 @@ fn outcome(stays: bool, move_data: bool, change: fn(&mut Input, &mut Input)) -> 
             ..Service::default()
         });
     }
-    let (mut moves, mut failed) = (Vec::new(), Vec::new());
-    let copies = inputs::plan(&hosts, &with_move_data(move_data), &mut moves, &mut failed);
+    hosts
+}
+
+fn outcome(stays: bool, move_data: bool, change: fn(&mut Input, &mut Input)) -> &'static str {
+    let DataPlan {
+        copies,
+        moves,
+        failed_checks: failed,
+        ..
+    } = data_plan(&with_input(stays, change), move_data);
     match (&copies[..], &moves[..], &failed[..]) {
         ([], [], []) => "nothing",
         ([_], [], []) => "copy",
@@ -77,4 +85,108 @@ fn host_that_may_work_as_it_is_gets_at_most_a_warning() {
         outcome(|_, new| new.host_files = HostFiles::Unknown),
         "nothing"
     );
+}
+
+#[test]
+fn copy_without_a_hash_is_compared_and_never_assumed_equal() {
+    let hosts = with_input(false, |_, new| new.host_files = HostFiles::Some(None));
+    let digest = |listing: &str, contents: Option<&str>| {
+        Some(Digest {
+            listing: listing.into(),
+            contents: contents.map(Into::into),
+        })
+    };
+    for (old, new, expected) in [
+        (digest("a", Some("1")), digest("a", Some("1")), None),
+        (
+            digest("a", Some("1")),
+            digest("a", Some("2")),
+            Some("differs"),
+        ),
+        (digest("a", None), digest("b", None), Some("differs")),
+        (
+            digest("a", None),
+            digest("a", None),
+            Some("cannot be compared"),
+        ),
+        (None, None, Some("cannot be compared")),
+    ] {
+        let mut disks = separate_disks(0);
+        disks.digests = [old, new, None];
+        let problems = all_problems(data::plan(
+            &hosts,
+            "shop",
+            &UpOptions::default(),
+            &mut disks,
+        ));
+        match expected {
+            Some(text) => assert!(problems[0].what.contains(text), "{problems:?}"),
+            None => assert_eq!(problems, []),
+        }
+    }
+}
+
+/// `app` writes to /storage on the first host, and `proxy` reads a directory in it. They get these hosts.
+fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
+    let mut hosts = moving(&[("app", &["/storage"])]);
+    for (index, host) in hosts.iter_mut().enumerate().take(2) {
+        host.listed = Vec::from_iter((index == app).then(|| "app".into()));
+        host.report.services[0].is_local = index == app;
+        host.report.services.push(Service {
+            name: "proxy".into(),
+            is_local: index == proxy,
+            ..Service::default()
+        });
+        for (service, source, access) in [
+            ("app", "/storage", Access::Data),
+            ("proxy", "/storage/public", Access::ReadOnly),
+        ] {
+            host.report.inputs.push(Input {
+                mount: DataMount {
+                    service: service.into(),
+                    source: source.into(),
+                    target: source.into(),
+                    labels: Vec::new(),
+                },
+                access,
+                is_in_use: index == 0,
+                host_files: if index == 0 {
+                    HostFiles::Some(Some(1))
+                } else {
+                    HostFiles::None
+                },
+                ..Input::default()
+            });
+        }
+    }
+    hosts
+}
+
+#[test]
+fn reader_of_moving_data_gets_no_copy_and_starts_after_the_move() {
+    let mut hosts = with_reader(1, 1);
+    hosts[1].work.actions.push(("proxy".into(), Action::Start));
+    let plan = data_plan(&hosts, true);
+    let steps = schedule::steps(&hosts, &plan.moves, &UpOptions::default());
+    assert!(matches!(steps[0], RunStep::Move(_)), "{steps:?}");
+    assert_eq!(plan.copies, []);
+    assert_eq!(all_problems(plan), []);
+}
+
+#[test]
+fn reader_apart_from_its_writer_is_told_to_join_it() {
+    for (app, proxy, move_data, is_warning) in
+        [(0, 1, false, false), (0, 1, true, true), (1, 0, true, true)]
+    {
+        let checks = data_plan(&with_reader(app, proxy), move_data).failed_checks;
+        let [check] = &checks[..] else {
+            panic!("{checks:?}")
+        };
+        let remedy = &check.problem.remedy;
+        assert!(
+            remedy.contains("proxy and app under the same host") && !remedy.contains("copy"),
+            "{remedy}"
+        );
+        assert_eq!(check.is_warning(), is_warning);
+    }
 }

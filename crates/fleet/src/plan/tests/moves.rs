@@ -2,7 +2,7 @@ use problem::Error;
 
 use super::*;
 use crate::{
-    messages::{Container, Extent, PlannedBackup, Revision, ServiceImage},
+    messages::{Container, Digest, Extent, PlannedBackup, Revision, ServiceImage},
     plan::{
         moves::{self, Location, Move, Storage},
         rollback::FailedRun,
@@ -13,6 +13,7 @@ use crate::{
 pub(super) struct Disks {
     target: Extent,
     is_shared: Option<bool>,
+    pub(super) digests: [Option<Digest>; HOSTS],
 }
 
 fn extent(used_bytes: u64) -> Extent {
@@ -29,6 +30,7 @@ pub(super) fn separate_disks(used_bytes: u64) -> Disks {
     Disks {
         target: extent(used_bytes),
         is_shared: Some(false),
+        digests: Default::default(),
     }
 }
 
@@ -39,6 +41,10 @@ impl Storage for Disks {
         } else {
             self.target.clone()
         })
+    }
+
+    fn digest(&mut self, location: Location<'_>) -> Option<Digest> {
+        self.digests[location.host].clone()
     }
 
     fn is_shared(&mut self, _: Location<'_>, _: Location<'_>) -> Option<bool> {
@@ -80,11 +86,11 @@ pub(super) fn moving(services: &[(&str, &[&str])]) -> Vec<Host> {
 }
 
 fn plan(hosts: &[Host], mut disks: Disks) -> (Vec<Move>, String) {
-    let (options, mut problems) = (with_move_data(true), Vec::new());
-    let mut planned = placement::moves(hosts, &options, &mut problems);
-    let mut problems = Vec::from_iter(problems.into_iter().map(|check| check.problem));
-    problems.extend(moves::preflight(&mut planned, hosts, "shop", &mut disks).unwrap());
-    (planned, problems.iter().map(ToString::to_string).collect())
+    let plan = data::plan(hosts, "shop", &with_move_data(true), &mut disks);
+    (
+        plan.moves.clone(),
+        all_problems(plan).iter().map(ToString::to_string).collect(),
+    )
 }
 
 #[test]
@@ -126,14 +132,12 @@ fn second_copy_is_described_and_nobody_is_told_to_delete_it() {
 fn shared_storage_is_neither_copied_nor_a_second_copy() {
     let mut hosts = moving(&[("web", &["/nas"])]);
     hosts[1].report.services[0].data = Data::Here;
-    moves::recognise_shared_storage(&mut hosts, &mut separate_disks(1));
-    assert_eq!(hosts[1].data("web"), Data::Here);
-
-    let mut disks = Disks {
+    assert_eq!(plan(&hosts, separate_disks(1)).0, []);
+    let disks = Disks {
         is_shared: Some(true),
         ..separate_disks(1)
     };
-    moves::recognise_shared_storage(&mut hosts, &mut disks);
+
     let (planned, text) = plan(&hosts, disks);
     assert_eq!(planned[0].transfers, []);
     assert_eq!(

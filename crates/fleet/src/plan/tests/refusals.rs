@@ -194,7 +194,7 @@ fn placements() -> String {
         ),
         section(
             "Placement: after `docker compose down`",
-            placement::lost_directory(&hosts[1..]).map(|check| check.problem),
+            all_problems(data_plan(&hosts[1..], false)),
         ),
         section(
             "Files: only one host has .env",
@@ -329,7 +329,13 @@ fn read_only_mounts() -> String {
             db(&mut hosts[1]).is_local = true;
         });
         let mut failed = Vec::new();
-        plan::inputs::plan(&hosts, &UpOptions::default(), &mut Vec::new(), &mut failed);
+        plan::inputs::plan(
+            &hosts,
+            &UpOptions::default(),
+            &mut separate_disks(0),
+            &mut Vec::new(),
+            &mut failed,
+        );
         section(
             &format!("Inputs: a read-only mount {title} on the new host"),
             failed.into_iter().map(|check| check.problem),
@@ -339,16 +345,12 @@ fn read_only_mounts() -> String {
 }
 
 fn move_errors(hosts: &[Host], options: &UpOptions, existing_bytes: u64) -> Vec<Problem> {
-    let (mut failed, mut disks) = (Vec::new(), separate_disks(existing_bytes));
-    let mut planned = placement::moves(hosts, options, &mut failed);
-    let mut problems = Vec::from_iter(failed.into_iter().map(|check| check.problem));
-    for problem in &mut problems {
-        plan::moves::describe_copies(problem, hosts, &mut disks);
-    }
-    if options.deploy.move_data {
-        problems.extend(plan::moves::preflight(&mut planned, hosts, "shop", &mut disks).unwrap());
-    }
-    problems
+    all_problems(data::plan(
+        hosts,
+        "shop",
+        options,
+        &mut separate_disks(existing_bytes),
+    ))
 }
 
 fn with_anonymous_volume() -> Vec<Host> {

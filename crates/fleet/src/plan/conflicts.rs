@@ -1,0 +1,179 @@
+//! The message for each [`Conflict`] between the placement of a service and its data.
+
+use std::path::Path;
+
+use compose::rules::{Advice, Data, FailedCheck, data::Conflict};
+use host::text::some_of;
+use problem::Problem;
+
+use super::{
+    facts::{Host, has},
+    mounts::Mounts,
+    moves::{Location, Storage, summary},
+};
+use crate::messages::DataMount;
+
+pub(super) fn refusal(
+    name: &str,
+    conflict: &Conflict,
+    mounts: &Mounts<'_>,
+    advice: Advice,
+    storage: &mut dyn Storage,
+) -> FailedCheck {
+    let hosts = mounts.hosts;
+    let copies = Copies::measure(name, mounts, storage);
+    let disposable = advice.disposable(name);
+    let mut fixes = Vec::from_iter(copies.earlier_home.map(|host| {
+        format!(
+            "to return to the earlier data on {host}, add {}, which keeps both copies",
+            advice.force()
+        )
+    }));
+    let what = match conflict {
+        Conflict::OtherHost { from, to } => {
+            let [old, new] = [from, to].map(|host| &hosts[*host]);
+            fixes.push(how_to_move(name, old, new, advice));
+            // Data that was moved before is not a cache.
+            if new.data(name) != Data::HandedOver {
+                fixes.push(format!("if {name} only keeps a cache, {disposable}"));
+            }
+            format!(
+                "{name} has its data on {}, but sidecar.yaml places it on {}",
+                old.destination, new.destination
+            )
+        }
+        Conflict::SeveralCopies { holders, target } => {
+            fixes.push(format!(
+                "list {name} under the host with the current data in sidecar.yaml, and use {} \
+                 once, which keeps all volumes",
+                advice.force()
+            ));
+            // This tells the user which copy may be left over.
+            let holders = some_of(holders.iter().map(|host| {
+                let host = &hosts[*host];
+                let mark = if has(&host.description.services, name) {
+                    ""
+                } else {
+                    " (not running)"
+                };
+                format!("{}{mark}", host.destination)
+            }));
+            format!(
+                "{name} has different data on {holders}, and would use only the data on {}",
+                hosts[*target].destination
+            )
+        }
+        Conflict::SeveralTargets(targets) => {
+            fixes.push(format!(
+                "list {name} under one host only; if it only reads the files, mount them with \
+                 :ro; if they are a cache or on shared storage such as NFS, {disposable}"
+            ));
+            format!(
+                "{name} is stateful, but sidecar.yaml places it on several hosts ({}), each of \
+                 which would have different data",
+                some_of(targets.iter().map(|host| &hosts[*host].destination))
+            )
+        }
+    };
+    let cause = match hosts.iter().find_map(|host| host.data_mounts(name).first()) {
+        None => String::new(),
+        Some(mount) if copies.summaries.is_empty() => {
+            format!("{name} keeps data in {}", mount.target)
+        }
+        Some(mount) => format!(
+            "{name} keeps data in {} ({})",
+            mount.target,
+            copies.summaries.join("; ")
+        ),
+    };
+    FailedCheck::data_at_risk(
+        name,
+        Problem::failed("data", what)
+            .because(cause)
+            .fix(fixes.join("; ")),
+    )
+}
+
+/// The copies of a service's data, if it has several.
+#[derive(Default)]
+struct Copies<'a> {
+    /// The size and last write of each. Only root can measure volumes.
+    summaries: Vec<String>,
+    /// The host to which the service would return, if it still has its old copy.
+    earlier_home: Option<&'a str>,
+}
+
+impl<'a> Copies<'a> {
+    fn measure(name: &str, mounts: &Mounts<'a>, storage: &mut dyn Storage) -> Self {
+        let hosts = mounts.hosts;
+        let listed =
+            Vec::from_iter((0..hosts.len()).filter(|host| has(&hosts[*host].listed, name)));
+        let has_copy = |host: &usize| match mounts.data(*host, name) {
+            Data::Here => true,
+            Data::HandedOver => listed == [*host],
+            Data::None | Data::Declared => false,
+        };
+        let holders = Vec::from_iter((0..hosts.len()).filter(has_copy));
+        let mut copies = Self::default();
+        if holders.len() < 2 {
+            return copies;
+        }
+        for host in holders {
+            let destination = &hosts[host].destination;
+            let is_current = mounts.data(host, name) == Data::Here;
+            for mount in hosts[host].data_mounts(name) {
+                if let Ok(extent) = storage.measure(Location { host, mount })
+                    && (is_current || extent.has_data)
+                {
+                    copies.summaries.push(format!(
+                        "{} on {destination}: {}",
+                        mount.source,
+                        summary(&extent)
+                    ));
+                    if !is_current {
+                        copies.earlier_home = Some(destination);
+                    }
+                }
+            }
+        }
+        copies
+    }
+}
+
+/// Says how to move a service, including what has to change before `--move-data` is accepted.
+fn how_to_move(name: &str, old: &Host, new: &Host, advice: Advice) -> String {
+    let (mounts, to) = (old.data_mounts(name), &new.destination);
+    let flag = advice.project_flag("--move-data");
+    let is_project =
+        |mount: &&DataMount| Path::new(&old.description.directory).starts_with(&mount.source);
+    let has_target = |mount: &DataMount| {
+        new.data_mounts(name)
+            .iter()
+            .any(|other| other.target == mount.target)
+    };
+    let unmatched = Vec::from_iter(mounts.iter().filter(|mount| !has_target(mount)));
+    if let Some(mount) = mounts.iter().find(is_project) {
+        format!(
+            "{} is the whole project directory, which cannot be moved, so mount it with :ro",
+            mount.target
+        )
+    } else if mounts.is_empty() || !unmatched.iter().all(|mount| mount.is_anonymous()) {
+        format!(
+            "sidecar can only move bind mounts and local named volumes that keep their path, so \
+             copy the data to {to} yourself and use --force"
+        )
+    } else if !unmatched.is_empty() {
+        let paths = some_of(unmatched.iter().map(|mount| &mount.target));
+        format!(
+            "the data is in an anonymous volume, so to move it, first mount a named volume at \
+             {paths} in the Compose file, and then {flag}"
+        )
+    } else if new.data(name) == Data::HandedOver {
+        format!(
+            "to move the data, first move any old copy on {to} to a backup directory, and then \
+             {flag}"
+        )
+    } else {
+        format!("to move the data, {flag}, which stops {name} during the copy")
+    }
+}

@@ -1,0 +1,142 @@
+//! Decides what happens to the mounts of all services: they stay, move or are copied, or the run is refused.
+
+use std::path::Path;
+
+use compose::rules::{Copying, Data, FailedCheck, data};
+use problem::Problem;
+
+use super::{
+    conflicts,
+    facts::{Host, UpOptions, services},
+    inputs::{self, InputCopy},
+    mounts::Mounts,
+    moves::{self, Move, Storage},
+};
+use crate::messages::{DataMount, Service};
+
+#[derive(Debug)]
+pub struct DataPlan {
+    pub moves: Vec<Move>,
+    pub copies: Vec<InputCopy>,
+    /// The failed checks of all hosts, which `--force` may override.
+    pub failed_checks: Vec<FailedCheck>,
+    /// The errors and warnings about the transfers, on which `--force` has no effect.
+    pub problems: Vec<Problem>,
+}
+
+pub fn plan(
+    hosts: &[Host],
+    project: &str,
+    options: &UpOptions,
+    storage: &mut dyn Storage,
+) -> DataPlan {
+    let mounts = Mounts::classify(hosts, storage);
+    let mut failed_checks = Vec::from_iter(lost_directory(&mounts));
+    let mut moves = apply_data_rule(&mounts, options, storage, &mut failed_checks);
+    let of_hosts = (0..hosts.len()).flat_map(|host| mounts.failed_checks(host));
+    failed_checks.extend(of_hosts.filter(|check| !check.is_about_data()).cloned());
+    let mut copies = inputs::plan(hosts, options, storage, &mut moves, &mut failed_checks);
+
+    let mut outcomes = vec![inputs::preflight(&mut copies, hosts, storage)];
+    if options.deploy.move_data {
+        outcomes.push(moves::preflight(&mut moves, hosts, project, storage));
+    }
+    let problems = outcomes
+        .into_iter()
+        .flat_map(|outcome| outcome.unwrap_or_else(|error| vec![*error.problem]));
+    DataPlan {
+        moves,
+        copies,
+        failed_checks,
+        problems: problems.collect(),
+    }
+}
+
+/// Returns the moves of stateful services, and adds to the `failed` checks.
+fn apply_data_rule(
+    mounts: &Mounts<'_>,
+    options: &UpOptions,
+    storage: &mut dyn Storage,
+    failed: &mut Vec<FailedCheck>,
+) -> Vec<Move> {
+    let copying = if options.deploy.move_data {
+        Copying::Requested
+    } else {
+        Copying::No
+    };
+    let mut moves = Vec::new();
+    for Service { name, .. } in services(mounts.hosts) {
+        let facts = mounts.data_facts(name);
+        // A service that the run leaves out changes no host.
+        if !options.includes(name) {
+            failed.extend(facts.into_iter().flat_map(|host| host.risks));
+            continue;
+        }
+        let decision = data::apply(name, &facts, copying, options.advice());
+        failed.extend(decision.failed_checks);
+        if let Some(conflict) = &decision.conflict {
+            failed.push(conflicts::refusal(
+                name,
+                conflict,
+                mounts,
+                options.advice(),
+                storage,
+            ));
+        }
+        if let Some((from, to)) = decision.change_of_home {
+            moves::add(&mut moves, mounts.hosts, name, from, to);
+        }
+    }
+    moves
+}
+
+/// Only containers show the directory of plain Compose. Without any, a project would leave the data
+/// in that directory behind.
+fn lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
+    let hosts = mounts.hosts;
+    if hosts
+        .iter()
+        .any(|host| !host.description.services.is_empty())
+    {
+        return None;
+    }
+    let checks = hosts.iter().enumerate().filter_map(|(index, host)| {
+        let services = host.report.services.iter();
+        let mount = services
+            .filter(|service| mounts.data(index, &service.name) == Data::Declared)
+            .flat_map(|service| &service.data_mounts)
+            .find(|mount| Path::new(&mount.source).starts_with(&host.description.directory))?;
+        let DataMount {
+            service: name,
+            source,
+            ..
+        } = mount;
+        let problem = if host.description.was_taken_down {
+            let what =
+                "cannot find the project's previous directory, because its containers were removed";
+            Problem::failed(&host.destination, what)
+                .because(format!(
+                    "{name} may have data in that directory, and would start with an empty {source}"
+                ))
+                .fix(format!(
+                    "run `docker compose up -d` in the previous directory on {}, and then run this \
+                     command again",
+                    host.destination
+                ))
+        } else {
+            let directory = host.description.unused_directory.as_ref()?;
+            Problem::warning(
+                &host.destination,
+                format!("{name} starts without data in {source}"),
+            )
+            .because(format!(
+                "{directory} has a Compose file too, but no container shows that it is this project"
+            ))
+            .fix(format!(
+                "if {name} has earlier data in that directory, stop it and copy the data over"
+            ))
+        };
+        Some(FailedCheck::data_at_risk(name, problem))
+    });
+    checks.min_by_key(FailedCheck::is_warning)
+}

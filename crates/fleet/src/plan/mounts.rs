@@ -1,0 +1,149 @@
+//! What the mounts of a project are, given the reports of all hosts.
+//!
+//! A host sees only its own files, so it cannot recognise shared storage, or know that a missing
+//! path is a file on another host. The reports stay as they are, and the planner asks this module.
+
+use std::{collections::BTreeMap, path::Path};
+
+use compose::rules::{Data, FailedCheck, HostFacts};
+
+use super::{
+    facts::{Host, has},
+    moves::{Location, Storage, counterpart},
+};
+use crate::messages::{Access, Input};
+
+pub(super) struct Mounts<'a> {
+    pub(super) hosts: &'a [Host],
+    /// By the position of a host and the name of a service.
+    classes: BTreeMap<(usize, &'a str), Class>,
+}
+
+/// What the data mounts of a service are on one host.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Class {
+    /// The host's own verdict is right.
+    AsReported(Data),
+    /// The host lacks a configuration file without `:ro`, and takes the path for a data directory.
+    MissingFile,
+    /// The host sees the files of the service's home, and takes them for a second copy.
+    SharedStorage,
+}
+
+impl<'a> Mounts<'a> {
+    pub(super) fn classify(hosts: &'a [Host], storage: &mut dyn Storage) -> Self {
+        let mut classes = BTreeMap::new();
+        for (index, host) in hosts.iter().enumerate() {
+            for service in &host.report.services {
+                let name = service.name.as_str();
+                let class = match service.data {
+                    Data::Declared if hosts.iter().any(|other| has_only_config(other, name)) => {
+                        Class::MissingFile
+                    }
+                    Data::Here if sees_home(hosts, index, name, storage) => Class::SharedStorage,
+                    data => Class::AsReported(data),
+                };
+                classes.insert((index, name), class);
+            }
+        }
+        Self { hosts, classes }
+    }
+
+    fn class(&self, host: usize, name: &str) -> Class {
+        self.classes
+            .get(&(host, name))
+            .copied()
+            .unwrap_or(Class::AsReported(Data::None))
+    }
+
+    pub(super) fn data(&self, host: usize, name: &str) -> Data {
+        match self.class(host, name) {
+            Class::AsReported(data) => data,
+            Class::MissingFile => Data::None,
+            Class::SharedStorage => Data::Declared,
+        }
+    }
+
+    /// The failed checks of a host, without those about data that does not exist.
+    pub(super) fn failed_checks(&self, host: usize) -> impl Iterator<Item = &FailedCheck> {
+        let reported = self.hosts[host].report.failed_checks.iter();
+        reported.filter(move |check| self.class(host, &check.problem.subject) != Class::MissingFile)
+    }
+
+    /// The input of the data rule, for each host.
+    pub(super) fn data_facts(&self, name: &str) -> Vec<HostFacts<'a>> {
+        let is_risk = |check: &&FailedCheck| check.is_about_data() && check.problem.subject == name;
+        Vec::from_iter(self.hosts.iter().enumerate().map(|(index, host)| {
+            HostFacts {
+                title: &host.destination,
+                member: &host.description.name,
+                data: self.data(index, name),
+                home: host
+                    .service(name)
+                    .and_then(|service| service.home.as_deref()),
+                is_placed: has(&host.description.services, name),
+                is_target: has(&host.listed, name),
+                risks: self.failed_checks(index).filter(is_risk).cloned().collect(),
+            }
+        }))
+    }
+}
+
+/// Whether a host runs a service without data, and has a file for one of its writable mounts.
+fn has_only_config(host: &Host, name: &str) -> bool {
+    host.data(name) == Data::None
+        && host.report.inputs.iter().any(|input| {
+            input.mount.service == name
+                && input.is_in_use
+                && input.access == Access::Config
+                && input.original().is_some()
+        })
+}
+
+/// Whether all data that a host has for a service is shared with the one host that runs it.
+fn sees_home(hosts: &[Host], host: usize, name: &str, storage: &mut dyn Storage) -> bool {
+    let runs_on_data = |other: &usize| {
+        hosts[*other].data(name) == Data::Here && has(&hosts[*other].description.services, name)
+    };
+    let [home] = Vec::from_iter((0..hosts.len()).filter(runs_on_data))[..] else {
+        return false;
+    };
+    let is_shared_or_empty = |mount| {
+        let target = Location { host, mount };
+        let source = counterpart(hosts, home, mount);
+        source.and_then(|source| storage.is_shared(source, target)) == Some(true)
+            || storage.measure(target).is_ok_and(|extent| !extent.has_data)
+    };
+    let mounts = hosts[host].data_mounts(name);
+    home != host && !mounts.is_empty() && mounts.iter().all(is_shared_or_empty)
+}
+
+/// The services with a data directory that contains an input, as `./storage` contains `./storage/public`.
+pub(super) fn writers<'a>(hosts: &'a [Host], input: &Input) -> Vec<&'a str> {
+    let mut writers = Vec::new();
+    for host in hosts {
+        for outer in host
+            .report
+            .inputs
+            .iter()
+            .filter(|outer| outer.access == Access::Data)
+        {
+            let name = &outer.mount.service;
+            let is_writable = host
+                .data_mounts(name)
+                .iter()
+                .any(|mount| mount.target == outer.mount.target);
+            // A service that mounts the whole project has no use for the files of the others.
+            let is_project =
+                Path::new(&host.description.directory).starts_with(&outer.mount.source);
+            let is_around = match (&outer.project_path, &input.project_path) {
+                (Some(outer), Some(inner)) => Path::new(inner).starts_with(outer),
+                _ => Path::new(&input.mount.source).starts_with(&outer.mount.source),
+            };
+            if is_writable && is_around && !is_project && input.access != Access::Data {
+                writers.push(name.as_str());
+            }
+        }
+    }
+    writers
+}

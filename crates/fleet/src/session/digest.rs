@@ -1,0 +1,61 @@
+//! The checksums by which two hosts compare a mount that is too large for the hash in their reports.
+
+use std::{io, path::Path};
+
+use compose::{
+    files::{
+        Upload, below,
+        content::{self, add_to_hash},
+        tree::{files, may_be_data},
+    },
+    project::contents::resolved,
+};
+use data_encoding::HEXLOWER;
+use ring::digest::{Context, SHA256};
+
+use crate::messages::Digest;
+
+/// Maximum number of files that are listed.
+const FILES_MAX: usize = 200_000;
+/// Maximum total size of the files whose contents are compared.
+const READ_BYTES_MAX: u64 = 1 << 30;
+
+/// Leaves out the files of the checkout, which the deploy makes equal.
+pub(super) fn of(path: &Path, upload: &Upload) -> io::Result<Digest> {
+    let root = resolved(path);
+    let project = resolved(&upload.directory.root);
+    let is_wanted = |file: &Path| {
+        may_be_data(file) && !below(&project, file).is_some_and(|name| upload.manages(&name))
+    };
+    let mut listing = Context::new(&SHA256);
+    let mut contents = Context::new(&SHA256);
+    let mut bytes = 0;
+    for (number, file) in files(&root, is_wanted).enumerate() {
+        if number == FILES_MAX {
+            return Err(io::Error::other(format!(
+                "{} has more than {FILES_MAX} files",
+                path.display()
+            )));
+        }
+        let (file, metadata) = file?;
+        if !metadata.is_file() && !metadata.is_symlink() {
+            continue;
+        }
+        listing.update(
+            file.strip_prefix(&root)
+                .unwrap_or(&file)
+                .as_os_str()
+                .as_encoded_bytes(),
+        );
+        listing.update(format!("\0{}\0", metadata.len()).as_bytes());
+        bytes += metadata.len();
+        if bytes <= READ_BYTES_MAX {
+            add_to_hash(&mut contents, content::open(&file)?)?;
+        }
+    }
+    let text = |hash: Context| HEXLOWER.encode(hash.finish().as_ref());
+    Ok(Digest {
+        listing: text(listing),
+        contents: (bytes <= READ_BYTES_MAX).then(|| text(contents)),
+    })
+}
