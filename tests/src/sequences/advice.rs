@@ -25,6 +25,10 @@ pub(super) enum Fix {
     MoveFiles,
     /// Stops the database, and copies its files into the new volume.
     CopyVolume,
+    /// Runs the printed `docker run` on the host, which copies an anonymous volume into a named one.
+    RecoverAnonymousVolume,
+    /// Runs the printed `docker volume rm`, for a volume that the project no longer uses.
+    RemoveVolume,
     /// Commits a working version, and runs the printed command.
     RepairCode,
     /// Checks out the commit that the message names, and runs the printed command.
@@ -63,6 +67,14 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     (
         "stop db and copy the data into the volume",
         Some(Fix::CopyVolume),
+    ),
+    (
+        "to keep the data, run this on",
+        Some(Fix::RecoverAnonymousVolume),
+    ),
+    (
+        "if you no longer need it, run this on the host",
+        Some(Fix::RemoveVolume),
     ),
     ("fix the cause", Some(Fix::RepairCode)),
     (

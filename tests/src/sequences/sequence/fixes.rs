@@ -121,6 +121,8 @@ impl Sequence<'_, '_> {
     /// Applies one fix for each problem in the output. Returns whether there was any, so that the command has to run again.
     fn follow(&mut self, output: &str, command: &mut Command, tried: &mut Tried) -> bool {
         let mut chosen = BTreeMap::new();
+        // Problems of one output may differ only in a number, and none of their fixes has been tried yet.
+        let tried_before = tried.clone();
         for advice in Advice::all_in(output) {
             let Some(mut fixes) = advice.fixes.clone() else {
                 let summary = format!("unknown advice: {}", without_numbers(advice.line));
@@ -128,7 +130,7 @@ impl Sequence<'_, '_> {
                 continue;
             };
             let problem = without_numbers(advice.problem());
-            let earlier = tried.entry(problem.clone()).or_default();
+            let earlier = tried_before.get(&problem).map_or(&[][..], Vec::as_slice);
             if let Some(fix) = earlier.last() {
                 let summary = format!("{fix:?} does not help with: {problem}");
                 self.find(Invariant::Advice, summary, advice.line);
@@ -142,9 +144,12 @@ impl Sequence<'_, '_> {
             }
             if !fixes.is_empty() {
                 let fix = fixes[self.random.below(fixes.len())];
-                earlier.push(fix);
+                tried.entry(problem).or_default().push(fix);
                 chosen
-                    .entry((fix, advice.command("ssh ")))
+                    .entry((
+                        fix,
+                        advice.command("ssh ").or_else(|| advice.command("docker ")),
+                    ))
                     .or_insert(advice);
             }
         }
@@ -225,6 +230,10 @@ impl Sequence<'_, '_> {
                     "-v {from}:/from -v {to}:/to {BASE_IMAGE} sh -c 'cp -a /from/. /to'"
                 ));
             }
+            Fix::RecoverAnonymousVolume => {
+                let line = advice.command("docker run ").unwrap_or_default();
+                self.run_on_host(old.placement.home(Service::Db), line);
+            }
             Fix::RepairCode => {
                 checkouts.code_mut(command.checkout).set_broken(None);
                 command.variables = Variables::All;
@@ -249,10 +258,15 @@ impl Sequence<'_, '_> {
                 checkouts.revert_failed_changes();
                 *command = Command::new(Action::Up);
             }
-            Fix::StartContainer => {
-                // A container ID or name says nothing of the host.
+            Fix::StartContainer | Fix::RemoveVolume => {
+                // The name of a container or volume says nothing of the host.
+                let start = if fix == Fix::StartContainer {
+                    "docker start "
+                } else {
+                    "docker volume rm "
+                };
                 for place in Place::ALL {
-                    self.run_on_host(place, advice.command("docker start ").unwrap_or_default());
+                    self.run_on_host(place, advice.command(start).unwrap_or_default());
                 }
             }
         }
