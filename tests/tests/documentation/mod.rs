@@ -103,7 +103,7 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/guides/databases.md",
-        "sidecar exec db pg_dump -U postgres -d postgres > ~/backup.sql",
+        "sidecar exec db pg_dump -U postgres -d postgres --clean --if-exists > ~/backup.sql",
         "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
     ),
     (
@@ -115,6 +115,16 @@ const ASIDE: &[(&str, &str, &str)] = &[
         "docs/guides/databases.md",
         "sidecar up --skip web-02 --force db",
         "compose/up/database.rs::no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step",
+    ),
+    (
+        "docs/guides/databases.md",
+        "sidecar exec redis redis-cli --rdb - > ~/backup.rdb",
+        "compose/up/database.rs::redis_is_restored_as_the_manual_says",
+    ),
+    (
+        "docs/guides/databases.md",
+        "sidecar exec redis sh -ec '",
+        "compose/up/database.rs::redis_is_restored_as_the_manual_says",
     ),
     (
         "docs/guides/databases.md",

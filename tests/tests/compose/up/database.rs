@@ -1,8 +1,8 @@
-//! A project of plain Compose gets two more hosts, and its PostgreSQL moves under writes.
+//! Real databases: PostgreSQL moves under writes, and both it and Redis are restored as the manual says.
 
 use std::time::Duration;
 
-use blackbox::{Image, Page};
+use blackbox::{Image, Page, require};
 
 use super::*;
 use crate::compose::database::{SHOP, sql};
@@ -124,4 +124,48 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         sql(&three, "web", "db", "select number from orders").unwrap(),
         stored
     );
+}
+
+#[test]
+fn redis_is_restored_as_the_manual_says() {
+    on_hosts(|lab, checkout, [one], [engine]| {
+        let [shell, server, client] = ["busybox", "redis-server", "redis-cli"].map(require);
+        let files = [
+            (&*shell, "bin/sh"),
+            (&server, "bin/redis-server"),
+            (&server, "bin/redis-check-rdb"),
+            (&client, "bin/redis-cli"),
+        ];
+        engine.import(&Image::of_files(lab, &files), "redis", &[]);
+        checkout.write("sidecar.yaml", "hosts: {one: [redis]}");
+        let manual = Page::read("docs/guides/databases.md");
+        let blocks = manual.part("## Backing up and restoring Redis");
+        let [backup, restore] = [0, 1].map(|block| blocks[block].text.replace("~/", "../"));
+        let redis = |command: &str| {
+            one.attempts(&format!("docker exec shop-redis-1 redis-cli -e {command}"))
+        };
+        for append_only in ["no", "yes"] {
+            checkout.write(
+                "compose.yaml",
+                &format!(
+                    "volumes: {{keys: {{}}}}
+services:
+  redis:
+    image: redis
+    command: redis-server --dir /data --appendonly {append_only}
+    expose: ['6379']
+    tmpfs: [/tmp]
+    volumes: ['keys:/data']"
+                ),
+            );
+            checkout.types(UP);
+            redis("set orders 7").unwrap();
+            checkout.types(&format!("exec </dev/null; {backup}"));
+            redis("set orders 0").unwrap();
+            checkout.types(&restore);
+            redis("incr orders").unwrap();
+            one.types("docker restart shop-redis-1");
+            assert_eq!(wait("Redis responds", || redis("get orders")), "8");
+        }
+    });
 }

@@ -111,3 +111,57 @@ fn other_projects_of_a_host_are_neither_overwritten_nor_taken_down() {
         &["its services are db, web"],
     );
 }
+
+#[test]
+fn volume_that_either_file_calls_external_is_kept() {
+    const EXTERNAL: &str = "rows: {external: true, name: shop_rows}, cache: {}";
+    const OWN: &str = "rows: {}, cache: {}";
+    on_hosts(|_, checkout, [one], _| {
+        let deletions =
+            || checkout.types("sidecar down --volumes --dry-run | grep -o 'delete the volume.*'");
+        write_web(checkout, "volumes: ['rows:/rows', 'cache:/cache']", OWN);
+        checkout.types(UP);
+        write_web(checkout, "volumes: ['cache:/cache']", EXTERNAL);
+        assert_eq!(deletions(), "delete the volume shop_cache");
+
+        one.install(&Release::up_to("0.7.0").program());
+        assert_says(
+            &checkout.attempts("sidecar down -v --yes").unwrap_err(),
+            &["would delete the volume shop_rows", "nothing was changed"],
+        );
+        one.install(&sidecar());
+
+        // Now only the deployed file calls it external, and no service mounts it.
+        checkout.types(UP);
+        write_web(checkout, "volumes: ['cache:/cache']", OWN);
+        assert_eq!(deletions(), "delete the volume shop_cache");
+
+        one.types("echo '{' >../sidecar-projects/shop/compose.yaml");
+        write_web(checkout, "volumes: ['cache:/cache']", "cache: {}");
+        assert_says(
+            &checkout.types("sidecar down -v --yes"),
+            &["web at /cache", "docker volume rm shop_rows"],
+        );
+        assert_eq!(one.types("docker volume ls -qf name=shop_"), "shop_rows");
+        one.types("docker volume rm shop_rows");
+    });
+}
+
+#[test]
+fn anonymous_volume_is_shown_by_its_path_and_never_called_disposable() {
+    on_hosts(|_, checkout, [one], _| {
+        write_web(
+            checkout,
+            "volumes: ['rows:/data/db', /data/configdb]",
+            "rows: {}",
+        );
+        let output = checkout.types(&format!("{UP}; sidecar down"));
+        assert_says(&output, &["web has an anonymous volume at /data/configdb"]);
+        assert!(!output.contains("data: false"), "{output}");
+        one.types("docker container prune --force");
+        assert_says(
+            &checkout.types("sidecar down -v --yes"),
+            &["web at /data/configdb", "deleted 2 volumes"],
+        );
+    });
+}

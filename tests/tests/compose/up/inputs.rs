@@ -2,14 +2,6 @@
 
 use super::*;
 
-const UP: &str = "sidecar up --watch 0s";
-
-fn in_web(checkout: &ProjectDirectory<'_>, script: &str) -> String {
-    checkout.types(&format!(
-        "sidecar exec web /bin/busybox sh -c '{script}' </dev/null"
-    ))
-}
-
 #[test]
 fn pipeline_and_laptop_deploy_the_same_values_and_a_written_file_moves() {
     let lab = Lab::new(&["one", "two", "laptop"]);
@@ -131,4 +123,76 @@ fn builds_keep_one_old_image_and_may_not_redirect_the_data() {
         .find(|line| line.contains("cannot build"))
         .unwrap();
     assert_says(error, &["lacks dist", "`include`"]);
+}
+
+#[test]
+fn old_read_only_copies_on_the_new_host_are_compared() {
+    on_hosts(|_, checkout, [one, two], _| {
+        let fill = |host: &ProjectDirectory<'_>, files: u32| {
+            host.types(&format!(
+                "docker run --rm -v shop_maps:/maps -v $PWD/../sidecar-projects/shop/media:/media {IMAGE} \
+                 /bin/busybox sh -c 'echo {files} >/maps/index; cd /media; touch $(seq {files})'"
+            ));
+        };
+        write_web(
+            checkout,
+            "volumes: ['maps:/maps:ro', './media:/media:ro']",
+            "maps: {}",
+        );
+        checkout.types(UP);
+        fill(one, 300);
+        fill(two, 150);
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
+        let preview = || checkout.types(&format!("{MOVE} --dry-run"));
+        assert_says(
+            &preview(),
+            &[
+                "shop_maps, which web mounts on two, differs",
+                "media, which web mounts on two, differs",
+            ],
+        );
+        fill(two, 300);
+        let output = preview();
+        assert!(!output.contains("which web mounts"), "{output}");
+    });
+}
+
+#[test]
+fn untracked_sqlite_database_stays_while_a_deleted_source_file_goes() {
+    /// Runs a statement, and exits without a checkpoint, as if the connection were still open.
+    const SQL: &str = "python3 -c 'import os, sqlite3, sys
+db = sqlite3.connect(\"app.db\", isolation_level=None)
+print(db.execute(sys.argv[1]).fetchall(), flush=True)
+os._exit(0)'";
+    on_hosts(|_, checkout, [one], _| {
+        let on_host = |script: &str| one.types(&format!("cd ../sidecar-projects/shop; {script}"));
+        write_web(checkout, "volumes: ['.:/app']", "");
+        checkout.types(&format!(
+            "{SQL} 'pragma journal_mode=wal'; touch old.py; git init -q; git add -A; {UP}"
+        ));
+        on_host(&format!("{SQL} 'create table orders as select 7'"));
+        let output = checkout.types(&format!("git rm -qf app.db old.py; {UP}"));
+        assert_says(
+            &output,
+            &["app.db is no longer uploaded, but stays", "`exclude`"],
+        );
+        checkout.write("sidecar.yaml", "{hosts: {one: [web]}, exclude: [app.db]}");
+        checkout.types(UP);
+        assert_eq!(
+            on_host(&format!("test ! -e old.py; {SQL} 'select * from orders'")),
+            "[(7,)]"
+        );
+    });
+}
+
+#[test]
+fn redirected_output_of_exec_keeps_its_bytes_at_a_terminal() {
+    on_hosts(|_, checkout, [_], _| {
+        write_web(checkout, "", "");
+        checkout.types(UP);
+        checkout.types(
+            "script -qec 'sidecar exec -it web /bin/busybox seq 2 >../dump' /dev/null </dev/null",
+        );
+        assert_eq!(checkout.types("od -An -tx1 ../dump | xargs"), "31 0a 32 0a");
+    });
 }

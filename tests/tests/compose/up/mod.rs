@@ -1,5 +1,6 @@
 //! `sidecar up`, `down`, `ps`, `logs` and `exec`, through real OpenSSH servers.
 
+mod after_down;
 mod database;
 mod desired_state;
 mod differential;
@@ -13,9 +14,12 @@ mod sequences;
 mod shop;
 mod versions;
 
-use blackbox::Laptop;
+use blackbox::{Laptop, Release};
 
 use super::*;
+
+const UP: &str = "sidecar up --watch 0s";
+const MOVE: &str = "sidecar up --move-data --watch 0s";
 
 /// Agents as the package starts them: each is alone, and has no key.
 pub(super) fn lone_agents(lab: &Lab, engines: &[Engine]) -> Vec<Agent> {
@@ -41,5 +45,32 @@ fn with_logins<'lab, const HOSTS: usize>(
 fn page_of(checkout: &ProjectDirectory<'_>, service: &str) -> String {
     checkout.types(&format!(
         "sidecar exec web /bin/busybox wget -qO- http://{service}/ </dev/null"
+    ))
+}
+
+/// Runs a test with a checkout, and with a shell and an engine on each of the hosts `one` and `two`.
+fn on_hosts<const HOSTS: usize>(
+    test: impl FnOnce(&Lab, &ProjectDirectory<'_>, &[ProjectDirectory<'_>; HOSTS], &[Engine; HOSTS]),
+) {
+    let lab = Lab::new(&[&["one", "two"][..HOSTS], &["laptop"]].concat());
+    let engines = std::array::from_fn(|host| Engine::start(&lab, lab.host(host), "page"));
+    let _agents = lone_agents(&lab, &engines);
+    let (laptop, hosts) = with_logins(&lab, &engines);
+    laptop.project.write("sidecar.yaml", "hosts: {one: [web]}");
+    test(&lab, &laptop.project, &hosts, &engines);
+}
+
+/// Writes a Compose file with these `volumes`, and with the service `web` with these settings.
+fn write_web(checkout: &ProjectDirectory<'_>, settings: &str, volumes: &str) {
+    let web = format!("{{image: {IMAGE}, stop_signal: SIGKILL, {settings}}}");
+    checkout.write(
+        "compose.yaml",
+        &format!("{{services: {{web: {web}}}, volumes: {{{volumes}}}}}"),
+    );
+}
+
+fn in_web(checkout: &ProjectDirectory<'_>, script: &str) -> String {
+    checkout.types(&format!(
+        "sidecar exec web /bin/busybox sh -c '{script}' </dev/null"
     ))
 }

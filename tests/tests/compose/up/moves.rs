@@ -5,7 +5,6 @@ use crate::compose::homes::{shop, store};
 
 const ON_ONE: &str = "hosts: {one: [web, db], two: []}";
 const ON_TWO: &str = "hosts: {one: [web], two: [db]}";
-const MOVE: &str = "sidecar up --move-data --watch 0s";
 
 /// The database ignores its stop signal. It writes a file at each start, and then runs a script.
 fn shop_with(script: &str) -> String {
@@ -176,4 +175,61 @@ fn failed_move_out_of_plain_compose_returns_to_its_data() {
         &["one runs db again"],
     );
     assert_eq!(page_of(checkout, "db"), "orders");
+}
+
+#[test]
+fn repeated_move_keeps_what_the_failed_container_wrote() {
+    on_hosts(|_, checkout, [_, two], _| {
+        let running = |script: &str| {
+            write_web(
+                checkout,
+                &format!("volumes: ['rows:/data'], command: [/bin/busybox, sh, -c, '{script}']"),
+                "rows: {}",
+            );
+        };
+        running("httpd -f");
+        checkout.types(UP);
+        running("echo done >/data/result; exit 1");
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
+        assert_says(
+            &checkout.attempts(MOVE).unwrap_err(),
+            &["the move was rolled back"],
+        );
+        running("httpd -f");
+        let output = checkout.types(MOVE);
+        let (_, backup) = output
+            .lines()
+            .find_map(|line| line.split_once("earlier copy of shop_rows to "))
+            .expect(&output);
+        assert_eq!(two.types(&format!("cat {backup}/result")), "done");
+    });
+}
+
+#[test]
+fn proxy_moves_with_the_directory_whose_subdirectory_it_serves() {
+    on_hosts(|_, checkout, [_, _], _| {
+        checkout.write(
+            "compose.yaml",
+            &format!(
+                "services:
+  web: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage:/storage']}}
+  proxy: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage/public:/files:ro']}}"
+            ),
+        );
+        checkout.write("sidecar.yaml", "hosts: {one: [web, proxy]}");
+        checkout.types(UP);
+        in_web(checkout, "touch /storage/orders /storage/public/old");
+        checkout.write("sidecar.yaml", "hosts: {one: [web], two: [proxy]}");
+        assert_says(
+            &checkout.attempts(UP).unwrap_err(),
+            &["list proxy and web under the same host"],
+        );
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy]}");
+        checkout.types(MOVE);
+        in_web(checkout, "mv /storage/orders /storage/public/new");
+        assert_eq!(
+            checkout.types("sidecar exec proxy /bin/busybox ls /files </dev/null"),
+            "new\nold"
+        );
+    });
 }

@@ -1,6 +1,6 @@
 //! Short runs of the sequence test. `tests/scripts/sequences` runs all of it.
 
-use blackbox::{Release, sequences::Sequences};
+use blackbox::sequences::Sequences;
 
 use super::*;
 

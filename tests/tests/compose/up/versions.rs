@@ -1,7 +1,5 @@
 //! Laptops and hosts upgrade at different times.
 
-use blackbox::Release;
-
 use super::*;
 use crate::compose::homes::{shop, store};
 
