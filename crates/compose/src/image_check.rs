@@ -131,7 +131,11 @@ async fn unverified_path(
     let filled = records
         .iter()
         .find(|record| plan.project.scan.of(Some(&record.source)).files == Files::Data)?;
-    let variables = data_variables(docker, plan.project, name).await;
+    let mut variables = data_variables(docker, plan.project, name).await;
+    // Any other value may be an unrelated path, or a secret that begins with a slash.
+    variables.retain(|(variable, path)| {
+        variable == "PGDATA" || records.iter().any(|record| record.contains(path))
+    });
     for (_, path) in &variables {
         if has_files_at(docker, plan, &records, path).await {
             return None;

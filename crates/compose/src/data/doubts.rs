@@ -109,7 +109,7 @@ fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         None => plan.cluster.other_inventories().next().is_some(),
     };
     let cause = match (foreign, &plan.cluster.inventories.unanswered[..]) {
-        (Some((container, record)), _) => format!(
+        (Some((container, record)), _) if plan.is_first_call() => format!(
             "the container {container} uses {}, but belongs to a project with another name",
             record.source
         ),

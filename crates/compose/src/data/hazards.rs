@@ -317,9 +317,11 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
     }
     let was_chosen = plan.previous.services.contains(name);
     let had_plain_compose = plan.is_first_call() && !plan.cluster.is_guest;
+    let was_taken_down = was_chosen && plan.removed_container(name).is_some();
     let is_in_use = |mount: &&Mount| {
         let contents = project.contents(mount);
         container.is_some()
+            || (was_taken_down && contents.files != Files::Missing)
             || (was_chosen && contents.is_filled())
             || (had_plain_compose
                 && contents.files == Files::Data

@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use docker::Volume;
+use docker::{Volume, is_for_logs_or_sockets};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
 use crate::{
     files::names::OVERRIDE_HEAD,
-    project::{LocalContainer, MountRecord, SavedContainer},
+    project::{LocalContainer, MountRecord, MountSource, SavedContainer},
     rules::CheckId,
 };
 
@@ -110,16 +110,29 @@ impl Placement {
     }
 
     /// The placement after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
-    pub fn after_teardown(mut self, remaining: &[Volume]) -> Self {
+    pub fn after_teardown(
+        mut self,
+        remaining: &[Volume],
+        is_empty: fn(&MountSource) -> bool,
+    ) -> Self {
         let exists = |record: &MountRecord| {
             record
                 .source
                 .volume()
                 .is_none_or(|name| remaining.iter().any(|volume| volume.name == name))
         };
-        self.records.retain(exists);
+        let holds_data = |record: &MountRecord| {
+            !is_empty(&record.source) && !is_for_logs_or_sockets(&record.path)
+        };
+        let with_data = self
+            .records
+            .iter()
+            .filter(|record| exists(record) && holds_data(record));
+        let with_data = BTreeSet::from_iter(with_data.map(|record| record.service.clone()));
+        let remains = |record: &MountRecord| exists(record) && with_data.contains(&record.service);
+        self.records.retain(remains);
         for container in &mut self.saved_containers {
-            container.records.retain(exists);
+            container.records.retain(remains);
         }
         self.services.retain(|name| {
             self.records

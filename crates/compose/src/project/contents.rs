@@ -14,7 +14,7 @@ use tokio::io::{AsyncRead, AsyncReadExt as _};
 
 use crate::{
     files::tree::{is_placeholder, sample},
-    project::storage::{Contents, Files},
+    project::storage::{Contents, Files, MountSource},
 };
 
 /// Maximum number of entries that are read. A larger volume counts as filled.
@@ -81,6 +81,11 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
         contents.files = Files::Data;
     }
     (contents, written)
+}
+
+/// Whether a source is a path of the host that is missing or holds no data.
+pub fn is_empty_bind(source: &MountSource) -> bool {
+    matches!(source, MountSource::Path(path) if !of_path(path, None).0.is_filled())
 }
 
 /// Whether a directory has a name such as `log`, `logs` or `nginx-logs`.

@@ -8,7 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     container::LocalContainer,
-    contents,
+    contents::is_empty_bind,
     storage::{MountRecord, MountSource},
 };
 
@@ -31,11 +31,11 @@ pub struct SavedContainer {
 
 impl SavedContainer {
     /// Describes a stopped container, and scans its bind mounts.
-    pub fn of(container: LocalContainer) -> Self {
-        let is_empty_bind = |source: &MountSource| match source {
-            MountSource::Path(path) => !contents::of_path(path, None).0.is_filled(),
-            MountSource::Volume(_) | MountSource::Anonymous(_) => false,
-        };
+    pub fn of(mut container: LocalContainer) -> Self {
+        // Any other value may be a secret that happens to begin with a slash.
+        container
+            .path_variables
+            .retain(|(_, path)| container.records.iter().any(|record| record.contains(path)));
         let sources = container.records.iter().map(|record| record.source.clone());
         Self {
             empty_binds: sources.filter(is_empty_bind).collect(),

@@ -1,6 +1,9 @@
 //! The mount sources in which the services of this host keep data, and what is known of them. Pure.
 
-use std::{fmt, path::PathBuf};
+use std::{
+    fmt,
+    path::{Path, PathBuf},
+};
 
 use catalog::Timestamp;
 use serde::{Deserialize, Serialize};
@@ -100,6 +103,11 @@ impl From<Files> for Contents {
 }
 
 impl MountRecord {
+    /// Whether a path of the container lies in this mount.
+    pub(crate) fn contains(&self, path: &str) -> bool {
+        Path::new(path).starts_with(&self.path)
+    }
+
     pub(crate) fn is_same(&self, other: &Self) -> bool {
         (&self.service, &self.path, &self.source) == (&other.service, &other.path, &other.source)
     }

@@ -76,6 +76,8 @@ struct Reader<'a> {
     root: &'a Path,
     scope: Scope,
     jobs: Vec<String>,
+    /// The top-level `volumes` of each file.
+    volumes: Vec<Value>,
     found: References,
 }
 
@@ -90,6 +92,7 @@ impl References {
             root,
             scope: Scope::default(),
             jobs: Vec::new(),
+            volumes: Vec::new(),
             found: Self::default(),
         };
         reader.read_variables(settings);
@@ -156,6 +159,7 @@ impl References {
             .found
             .services
             .retain(|name| !reader.jobs.contains(name));
+        reader.merge_volumes(&name);
         Ok(Self {
             name,
             name_source,
@@ -248,14 +252,17 @@ impl Reader<'_> {
             self.found.env_files.extend(inside(&base, ".env"));
             self.read(&included, &base);
         }
-        self.read_volumes(&document["volumes"]);
+        self.volumes.push(document["volumes"].clone());
         self.search(&document, base);
         document["name"].as_str().map(str::to_owned)
     }
 
-    /// Merges the top-level `volumes` of a file into those of the earlier files.
-    fn read_volumes(&mut self, volumes: &Value) {
-        for (key, volume) in pairs(volumes) {
+    /// Merges the top-level `volumes` of all files. Their names may contain that of the project.
+    fn merge_volumes(&mut self, project: &str) {
+        self.scope
+            .forwarded
+            .insert(NAME_VARIABLE.to_owned(), project.to_owned());
+        for (key, volume) in self.volumes.iter().flat_map(pairs) {
             let declared = self.found.volumes.volumes.entry(key).or_default();
             let external = &volume["external"];
             if !external.is_null() {

@@ -1,6 +1,8 @@
 use std::{fs, path::Path, process::Command};
 
-use super::{checkout::Checkout, settings::Settings, variables::Scope};
+use compose::rules::teardown::{Reason, VolumeFacts};
+
+use super::{checkout::Checkout, references::References, settings::Settings, variables::Scope};
 
 const HOSTS: &str = "hosts:\n  web-01: [web, db]\n";
 
@@ -199,4 +201,47 @@ fn merge_keys_apply_and_a_value_under_environment_is_not_repeated() {
     assert_eq!(settings.environment, ["TAG"]);
     assert_eq!(settings.errors.len(), 2);
     assert!(!format!("{:?}", settings.errors).contains("hunter2"));
+}
+
+#[test]
+fn external_volumes_are_recognised_in_every_spelling() {
+    let root = tempfile::tempdir().unwrap();
+    fs::write(
+        root.path().join("compose.yaml"),
+        "{name: shop, volumes: {rows: }}",
+    )
+    .unwrap();
+    for (volumes, expected) in [
+        ("rows: {external: false}", None),
+        ("rows: {external: '${KEEP:-false}'}", None),
+        ("other: {external: true}", None),
+        ("rows: {external: true}", Some(Reason::External)),
+        (
+            "rows: {external: $ONLY_ON_THE_HOST}",
+            Some(Reason::External),
+        ),
+        ("shop_rows: {external: true}", Some(Reason::External)),
+        ("old: {external: {name: shop_rows}}", Some(Reason::External)),
+        (
+            "old: {external: true, name: '${COMPOSE_PROJECT_NAME}_rows'}",
+            Some(Reason::External),
+        ),
+        ("rows: {external: true", Some(Reason::MaybeExternal)),
+    ] {
+        fs::write(
+            root.path().join("compose.override.yaml"),
+            format!("volumes: {{{volumes}}}"),
+        )
+        .unwrap();
+        let references = References::find(root.path(), &Settings::default(), &|_| true).unwrap();
+        let volume = VolumeFacts {
+            name: "shop_rows",
+            ..VolumeFacts::default()
+        };
+        assert_eq!(
+            references.volumes.protects("shop", volume),
+            expected,
+            "{volumes}"
+        );
+    }
 }

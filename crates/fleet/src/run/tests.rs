@@ -1,4 +1,4 @@
-//! `sidecar up` against two fake hosts, with a fault at each request in turn, and with services that break at random.
+//! `sidecar up` and `down` against two fake hosts, with a fault at each request in turn, and with services that break at random.
 
 mod fake;
 
@@ -19,6 +19,7 @@ use proptest::{
 
 use self::fake::{Fault, HOSTS, World};
 use super::{
+    down,
     hosts::{Hosts, Reporter},
     up,
 };
@@ -49,6 +50,22 @@ impl Scenario {
     }
 
     fn up(&self, world: &World, fault: Option<(Fault, usize)>) -> (World, Result<(), Error>) {
+        let mut options = UpOptions::default();
+        options.deploy.move_data = true;
+        options.deploy.timeout = Some(Duration::ZERO);
+        self.run(world, fault, |hosts| {
+            let mut plan = up::prepare(hosts, &self.checkout, &options)?;
+            up::join(hosts, &mut plan, "shop", &options)?;
+            up::run(hosts, &plan, &options)
+        })
+    }
+
+    fn run(
+        &self,
+        world: &World,
+        fault: Option<(Fault, usize)>,
+        command: impl FnOnce(&mut Hosts) -> Result<(), Error>,
+    ) -> (World, Result<(), Error>) {
         let world = Arc::new(Mutex::new(world.begin_run(self.version, fault)));
         let reporter = Reporter {
             line: |_, _| {},
@@ -56,17 +73,9 @@ impl Scenario {
                 NAMED.with_borrow_mut(|named| named.extend(all.iter().map(|one| &*one.part)));
             },
         };
-        let mut options = UpOptions::default();
-        options.deploy.move_data = true;
-        options.deploy.timeout = Some(Duration::ZERO);
-        let run = || {
-            let mut hosts = Hosts::open(&self.checkout, &[], reporter, |_| fake::connect(&world))?;
-            let mut plan = up::prepare(&mut hosts, &self.checkout, &options)?;
-            up::join(&mut hosts, &mut plan, "shop", &options)?;
-            up::run(&mut hosts, &plan, &options)
-        };
         NAMED.take();
-        let outcome = run();
+        let hosts = Hosts::open(&self.checkout, &[], reporter, |_| fake::connect(&world));
+        let outcome = hosts.and_then(|mut hosts| command(&mut hosts));
         (lock(&world).clone(), outcome)
     }
 
@@ -137,6 +146,33 @@ fn database_that_fails_on_its_new_host_returns_to_the_old_one() {
         after.hosts.map(|host| host.running),
         world.hosts.map(|host| host.running)
     );
+}
+
+/// The fake itself asserts that nothing is removed before all hosts have a plan, and no volume
+/// before all services have stopped.
+#[test]
+fn down_reports_a_fault_at_any_request_and_can_be_repeated() {
+    let scenario = Scenario::new("n1: [web, db], n2: [web]", 1);
+    let (deployed, _) = scenario.up(&World::default(), None);
+    for removes_volumes in [false, true] {
+        let down = |world: &World, fault| {
+            scenario.run(world, fault, |hosts| {
+                let steps = down::plan(hosts, &scenario.checkout, removes_volumes)?;
+                down::run(hosts, &steps)
+            })
+        };
+        for at in 0..down(&deployed, None).0.requests.len() {
+            for fault in [Fault::Error, Fault::LostRequest, Fault::LostAnswer] {
+                let (broken, outcome) = down(&deployed, Some((fault, at)));
+                let output = NAMED.take() + &outcome.unwrap_err().to_string();
+                assert!(output.contains(HOSTS[broken.requests[at].0]), "{output}");
+                let (finished, outcome) = down(&broken, None);
+                assert_eq!(outcome, Ok(()));
+                assert!(!finished.serves("web") && !finished.serves("db"));
+                assert_eq!(finished.has_data(), !removes_volumes);
+            }
+        }
+    }
 }
 
 const PLACEMENTS: &[&str] = &[

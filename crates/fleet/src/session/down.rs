@@ -11,7 +11,7 @@ use compose::{
     files::{Directory, OWN_DIRECTORY},
     invocation::Invocation,
     preparation::Source,
-    project::Project,
+    project::{Project, contents::is_empty_bind},
     rules::teardown::{Declaration, Declarations, VolumeName},
 };
 use discovery::docker::compose::PROJECT;
@@ -143,7 +143,7 @@ impl Down {
             return Ok(());
         };
         let remaining = list_volumes(docker, &[]).await?;
-        let placement = placement.after_teardown(&remaining);
+        let placement = placement.after_teardown(&remaining, is_empty_bind);
         // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
         if let Some(Source { target, files, .. }) = &self.source
             && target.previous.is_some()

@@ -93,7 +93,7 @@ impl Removal {
             if is_disposable(description) || removal.project.is_job(&container.service) {
                 removal.disposable.insert(container.name.clone());
             } else if let Some(record) = container.records.iter().find(needs_container) {
-                removal.keep(&container.name, record);
+                removal.keep(&container, record);
             }
             for mount in description.mounts() {
                 removal.add_mount(&container.service, &mount.destination, &mount.name);
@@ -118,17 +118,18 @@ impl Removal {
     }
 
     /// Even an empty volume keeps its container, since a server may first write to it when it stops.
-    fn keep(
-        &mut self,
-        container: &str,
-        MountRecord {
+    fn keep(&mut self, container: &LocalContainer, record: &MountRecord) {
+        let MountRecord {
             service,
             path,
             source,
             ..
-        }: &MountRecord,
-    ) {
-        let warning = Problem::warning("data", format!("{container} is stopped, but not removed"));
+        } = record;
+        let mut what = format!("{} is stopped, but not removed", container.name);
+        if let Some(policy) = container.restart_policy.suspended() {
+            what += &format!(", and has `restart: {}` until the next deploy", policy.name);
+        }
+        let warning = Problem::warning("data", what);
         self.teardown.warnings.push(match source {
             MountSource::Path(_) => warning
                 .because(format!("without that container, a later `sidecar up` would not find the data in {source}"))
@@ -136,7 +137,7 @@ impl Removal {
             _ => warning.because(format!("{service} has an anonymous volume at {path}, which Compose finds only through that \
                  container")),
         });
-        self.kept.insert(container.to_owned());
+        self.kept.insert(container.name.clone());
     }
 
     /// `volume` is empty for a bind mount.
@@ -216,7 +217,7 @@ impl Removal {
                 .find(|user| self.stays(user));
             match judge(&self.name, facts, files) {
                 Verdict::Delete => self.teardown.volumes.push(volume.name),
-                Verdict::Keep(reason) => self.teardown.warnings.extend(kept_volume(name, reason)),
+                Verdict::Keep(reason) => self.teardown.warnings.push(kept_volume(name, reason)),
                 Verdict::Unrelated => {}
             }
         }
@@ -307,27 +308,24 @@ impl Removal {
     }
 }
 
-/// Warns of a volume that the user may expect to be deleted.
-fn kept_volume(name: &str, reason: Reason<'_>) -> Option<Problem> {
+/// Warns of a volume that the project has created, so that the user may expect its deletion.
+fn kept_volume(name: &str, reason: Reason<'_>) -> Problem {
     let warning = |cause: &str| {
         Problem::warning(
             "down",
             format!("the volume {name} is not removed, because {cause}"),
         )
     };
-    let cause = match reason {
-        Reason::External => return None,
-        Reason::UsedBy(user) => return Some(warning(&format!("the container {user} uses it"))),
-        Reason::Undeclared => "no readable Compose file declares it",
+    match reason {
+        Reason::External => warning("your Compose file or the deployed one calls it external"),
         Reason::MaybeExternal => {
-            "a Compose file with invalid YAML or an unset variable may call it external"
+            warning("a Compose file with invalid YAML or an unset variable may call it external")
         }
-    };
-    Some(
-        warning(cause)
+        Reason::UsedBy(user) => warning(&format!("the container {user} uses it")),
+        Reason::Undeclared => warning("no readable Compose file declares it")
             .fix("if you no longer need it, run this on the host")
             .run(format!("docker volume rm {}", shell_word(name))),
-    )
+    }
 }
 
 fn is_disposable(container: &Description) -> bool {

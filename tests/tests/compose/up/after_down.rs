@@ -146,12 +146,26 @@ fn missing_data_is_mentioned_only_if_it_was_deleted() {
 #[test]
 fn deleted_data_ties_no_service_to_its_host_after_a_partial_deploy() {
     on_hosts(|_, checkout, [_, _], _| {
-        checkout.write("compose.yaml", &shop().replace("depends_on: [db]", ""));
+        let file = shop()
+            .replace("depends_on: [db]", "")
+            .replace("'rows:/data'", "'rows:/data', './backups:/backups'");
+        checkout.write("compose.yaml", &file);
         checkout.write("sidecar.yaml", "hosts: {one: [web], two: [db]}");
         checkout.types(&format!("{UP}; sidecar down --volumes --yes"));
         checkout.write("sidecar.yaml", "hosts: {one: [web, db], two: []}");
         checkout.types(&format!("{UP} web"));
         assert_no_warning_about_data(&checkout.types(UP));
+    });
+}
+
+#[test]
+fn service_whose_volume_is_still_empty_can_move() {
+    on_hosts(|_, checkout, [_, two], _| {
+        write_web(checkout, "volumes: ['rows:/data']", "rows: {}");
+        checkout.types(&format!("{UP}; sidecar down"));
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web]}");
+        checkout.types(MOVE);
+        assert_eq!(two.types("docker ps --format {{.Mounts}}"), "shop_rows");
     });
 }
 

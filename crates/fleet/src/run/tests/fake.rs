@@ -18,7 +18,8 @@ use problem::Error;
 
 use crate::{
     messages::{
-        Container, DataMount, Description, Extent, HostReport, Request, Revision, Service, Work,
+        Container, DataMount, Description, Extent, HostReport, Request, Revision, Service,
+        Teardown, Work,
     },
     transport::{
         Frame, Session,
@@ -73,6 +74,7 @@ struct SessionState {
     is_locked: bool,
     is_prepared: bool,
     is_receiving: bool,
+    removes_volumes: bool,
     checked: Vec<String>,
     /// The version of a database that is stopped for a move.
     stopped: Option<u32>,
@@ -195,9 +197,50 @@ impl World {
                 return vec![Frame::of(&host.compare(HOSTS[index], true))];
             }
             Request::RequireRoot | Request::RemoveProbe => {}
-            other => panic!("`up` does not send {other:?}"),
+            other => return vec![self.take_down(index, other)],
         }
         vec![Frame::of(&())]
+    }
+
+    fn take_down(&mut self, index: usize, request: Request) -> Frame {
+        let are_all_planned = self.hosts.iter().all(|host| host.session.is_prepared);
+        match request {
+            Request::PlanTeardown {
+                removes_volumes, ..
+            } => {
+                let dependencies = self.report(index).services;
+                let host = &mut self.hosts[index];
+                host.session.is_prepared = true;
+                host.session.removes_volumes = removes_volumes;
+                return Frame::of(&Teardown {
+                    is_managed: true,
+                    services: host.running.keys().cloned().collect(),
+                    dependencies,
+                    ..Teardown::default()
+                });
+            }
+            Request::RemoveServices(names) => {
+                assert!(are_all_planned, "{self:#?}");
+                self.hosts[index]
+                    .running
+                    .retain(|name, _| !names.contains(name));
+            }
+            Request::FinishTeardown => {
+                assert!(
+                    are_all_planned && !self.serves("web") && !self.serves("db"),
+                    "{self:#?}"
+                );
+                if self.hosts[index].session.removes_volumes {
+                    self.hosts[index].volume.clear();
+                }
+            }
+            other => panic!("neither `up` nor `down` sends {other:?}"),
+        }
+        Frame::of(&())
+    }
+
+    pub(super) fn has_data(&self) -> bool {
+        self.hosts.iter().any(|host| host.volume == ROWS)
     }
 
     fn describe(&self, index: usize) -> Description {
