@@ -129,6 +129,10 @@ fn record(result: &Path) -> io::Result<()> {
 }
 
 fn relay(directory: &Path, ssh: &[String]) -> io::Result<()> {
+    // A query of the configuration is no session.
+    if ssh.iter().any(|argument| argument == "-G") {
+        return Command::new(&ssh[0]).args(&ssh[1..]).status().map(drop);
+    }
     let path = directory.join(std::process::id().to_string());
     let remote = ssh
         .rsplit(|argument| argument == "--")

@@ -7,5 +7,6 @@ pub mod inbox;
 pub(crate) mod login_error;
 pub mod session;
 pub mod ssh;
+mod ssh_config;
 
 pub use self::{frames::Frame, inbox::Inbox, session::Session};

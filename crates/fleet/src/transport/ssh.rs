@@ -3,6 +3,7 @@
 use std::{
     env,
     io::{self, BufRead, BufReader, IsTerminal as _, Read as _, Write},
+    os::unix::process::CommandExt as _,
     path::Path,
     process::{Child, ChildStdin, ChildStdout, Command, Stdio},
     sync::{Arc, Mutex},
@@ -21,11 +22,10 @@ use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
     login_error,
     session::{Connection, Input, Session},
+    ssh_config::SshConfig,
 };
 use crate::messages::{Opening, Revision};
 
-/// Without these, a dead host takes minutes to notice.
-const TIMEOUTS: [&str; 2] = ["-oConnectTimeout=15", "-oServerAliveInterval=15"];
 const SHELL: &str = "/bin/sh";
 /// Longer lines are divided.
 const LINE_BYTES_MAX: u64 = 64 << 10;
@@ -53,9 +53,19 @@ struct Ssh {
 
 /// The command that opens a session.
 pub fn command(destination: &str, flags: &[&str], opening: &Opening) -> Command {
+    configured_command(&SshConfig::read(destination), flags, opening)
+}
+
+fn configured_command(config: &SshConfig<'_>, flags: &[&str], opening: &Opening) -> Command {
     let mut ssh = Command::new("ssh");
-    ssh.args(TIMEOUTS).args(flags);
-    ssh.args(["--", destination, "sidecar", "session", &opening.encode()]);
+    ssh.args(config.overrides()).args(flags);
+    ssh.args([
+        "--",
+        config.destination,
+        "sidecar",
+        "session",
+        &opening.encode(),
+    ]);
     ssh
 }
 
@@ -132,8 +142,9 @@ pub fn open_all(
         let started: Vec<_> = batch
             .iter()
             .map(|destination| {
-                let ssh = command(destination, &["-T", "-oBatchMode=yes"], opening);
-                Ssh::start(destination, ignoring_ctrl_c(ssh), print)
+                let config = SshConfig::read(destination);
+                let ssh = configured_command(&config, &["-T", "-oBatchMode=yes"], opening);
+                Ssh::start(destination, ignoring_ctrl_c(ssh, &config), print)
             })
             .collect();
         sessions.extend(started.into_iter().map(|session| session?.greeted()));
@@ -148,7 +159,12 @@ pub fn open_all(
 }
 
 /// The terminal sends Ctrl-C to `ssh` too, which has to stay to show the rollback. It still ends with its input.
-fn ignoring_ctrl_c(ssh: Command) -> Command {
+fn ignoring_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
+    // The client of a `ControlMaster` handles the signal even if it was told to ignore it.
+    if config.is_multiplexed_without_prompt() {
+        ssh.process_group(0);
+        return ssh;
+    }
     let path = env::var_os("PATH").unwrap_or_default();
     // The shell would report a missing `ssh` as a host reports a missing `sidecar`.
     if !Path::new(SHELL).exists()

@@ -1,0 +1,85 @@
+//! The user's SSH configuration for a host, as far as a session has to adapt to it.
+
+use std::process::Command;
+
+use host::programs::program_output::run_blocking;
+
+/// In seconds. Without a timeout, a dead host takes minutes to notice.
+const TIMEOUT: u32 = 15;
+
+pub(super) struct SshConfig<'a> {
+    pub(super) destination: &'a str,
+    /// The output of `ssh -G`.
+    settings: String,
+}
+
+impl<'a> SshConfig<'a> {
+    /// If `ssh` fails here, the login reports why.
+    pub(super) fn read(destination: &'a str) -> Self {
+        let output = run_blocking(Command::new("ssh").args(["-G", "--", destination]), "");
+        let settings = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());
+        Self {
+            destination,
+            settings: settings.unwrap_or_default(),
+        }
+    }
+
+    fn get(&self, key: &str) -> Option<&str> {
+        let mut lines = self.settings.lines();
+        lines
+            .find_map(|line| line.strip_prefix(key)?.strip_prefix(' '))
+            .filter(|value| *value != "none")
+    }
+
+    /// The options that a session overrides.
+    pub(super) fn overrides(&self) -> Vec<String> {
+        let configured = self
+            .get("connecttimeout")
+            .and_then(|seconds| seconds.parse().ok());
+        let mut options = vec![
+            format!(
+                "-oConnectTimeout={}",
+                TIMEOUT.max(configured.unwrap_or_default())
+            ),
+            format!("-oServerAliveInterval={TIMEOUT}"),
+        ];
+        // OpenSSH before 7.6 rejects this option.
+        if self.get("remotecommand").is_some() {
+            options.push("-oRemoteCommand=none".to_owned());
+        }
+        options
+    }
+
+    /// Whether a login may go through a `ControlMaster`, and will not need the terminal. A jump host
+    /// may ask for a password even in batch mode, unless the master is already connected.
+    pub(super) fn is_multiplexed_without_prompt(&self) -> bool {
+        let has_proxy = self.get("proxyjump").is_some() || self.get("proxycommand").is_some();
+        let has_master = || {
+            run_blocking(
+                Command::new("ssh").args(["-O", "check", "--", self.destination]),
+                "",
+            )
+            .is_ok()
+        };
+        self.get("controlpath").is_some() && (!has_proxy || has_master())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_longer_timeout_replaces_ours() {
+        for (configured, expected) in [("none", 15), ("2", 15), ("90", 90)] {
+            let config = SshConfig {
+                destination: "web-01",
+                settings: format!("port 22\nconnecttimeout {configured}\n"),
+            };
+            assert_eq!(
+                config.overrides()[0],
+                format!("-oConnectTimeout={expected}")
+            );
+        }
+    }
+}
