@@ -92,7 +92,7 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
         "→ set it, or remove it from `environment`",
         Some(Fix::ExportVariables),
     ),
-    (" TAG=", Some(Fix::SetTag)),
+    ("; to roll it back", Some(Fix::SetTag)),
     ("; run the command again", Some(Fix::RunAgain)),
     ("→ run the command again", Some(Fix::RunAgain)),
     ("try again in a few seconds", Some(Fix::RunAgain)),
@@ -100,6 +100,8 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     ("docker start ", Some(Fix::StartContainer)),
     ("ignore this for a new service or a staging copy", None),
     ("has newer data, copy it again", None),
+    // The last line repeats this after a success, and has other advice after a failure.
+    ("→ to roll it back", None),
     // Such files are left by a move that has failed.
     ("if these files are data rather than configuration", None),
     ("if proxy needs files in it, create them on the host", None),

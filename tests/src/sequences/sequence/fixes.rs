@@ -94,7 +94,17 @@ impl Sequence<'_, '_> {
                 let fixes = advice.iter().flat_map(|advice| {
                     advice.fixes.iter().flatten().map(move |fix| (*fix, advice))
                 });
-                let fixes = Vec::from_iter(fixes);
+                let mut fixes = Vec::from_iter(fixes);
+                // `docker start` is suggested only "if the container still exists".
+                fixes.retain(|(fix, advice)| {
+                    let container = advice.line.rsplit(' ').next().unwrap_or_default();
+                    *fix != Fix::StartContainer
+                        || self
+                            .hosts
+                            .shell(place)
+                            .attempts(&format!("docker inspect {container}"))
+                            .is_ok()
+                });
                 if fixes.is_empty() {
                     return self.find(Invariant::Advice, "explain has no fix for a crash", &output);
                 }
@@ -293,5 +303,10 @@ fn printed_variables(advice: &Advice<'_>) -> Variables {
     let assignments = advice
         .command("TAG=")
         .and_then(|command| command.split(" sidecar ").next());
-    assignments.map_or(Variables::None, |text| Variables::Printed(text.to_owned()))
+    match assignments {
+        None => Variables::None,
+        // The user fills in the value.
+        Some(text) if text.contains('…') => Variables::All,
+        Some(text) => Variables::Printed(text.to_owned()),
+    }
 }
