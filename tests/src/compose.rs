@@ -74,6 +74,11 @@ impl<'lab> ProjectDirectory<'lab> {
         }
     }
 
+    /// Gives its `docker` the Compose of the distribution's stable release.
+    pub fn use_stable_compose(&self) {
+        self.use_plugins(&[&stable_plugins().join("docker-compose")]);
+    }
+
     /// Replaces the `sidecar` of its commands.
     ///
     /// # Panics

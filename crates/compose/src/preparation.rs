@@ -122,16 +122,26 @@ impl Source {
             Some(sent) => sent.record.manifest.has_explicit_name,
             None => flagged_name.is_some() || variables.name_project() || files.name_project(),
         };
+        // Compose also reads the `.env` beside the first file.
+        let directory = files.absolute_directory();
+        let variables = match &sent {
+            Some(sent) if directory != sent.root => compose.variables(&directory).await,
+            _ => variables,
+        };
         if let Some(sent) = &sent {
-            let directory = files.absolute_directory();
-            // Compose also reads the `.env` beside the first file.
-            let variables = if directory == sent.root {
-                variables
-            } else {
-                compose.variables(&directory).await
-            };
             project.add_labels(sent, |name| variables.get(name));
         }
+        let secrets = project.secrets.as_object().into_iter().flatten();
+        let of_secrets = secrets.filter_map(|(_, secret)| secret["environment"].as_str());
+        let confidential = of_up
+            .environment
+            .0
+            .keys()
+            .map(String::as_str)
+            .chain(of_secrets);
+        project.confidential_values = confidential
+            .filter_map(|name| variables.get(name))
+            .collect();
         Ok(Self {
             docker: engine::docker(),
             compose,
@@ -149,6 +159,7 @@ impl Source {
             docker: self.docker.clone(),
             compose: self.compose.with(&self.files.with(file)),
             sent_to: self.sent.as_ref().map(|sent| sent.root.clone()),
+            override_file: self.target.path.clone(),
             hashes_dependencies: self.compose.hashes_dependencies,
         }
     }

@@ -148,6 +148,11 @@ const ASIDE: &[(&str, &str, &str)] = &[
     ),
     (
         "docs/guides/releases.md",
+        "git checkout 1a2b3c4d",
+        "compose/up/pipeline.rs::pipeline_of_the_manual_is_rolled_back_from_a_second_checkout",
+    ),
+    (
+        "docs/guides/releases.md",
         "sidecar up --config staging.yaml",
         "compose/up/down.rs::staging_goes_down_alone_and_production_finds_its_data_again",
     ),

@@ -35,6 +35,7 @@ pub struct DockerEngine {
     pub(crate) compose: CommandLine,
     /// The directory to which `sidecar up` has sent the project.
     pub sent_to: Option<PathBuf>,
+    pub(crate) override_file: PathBuf,
     pub(crate) hashes_dependencies: bool,
 }
 

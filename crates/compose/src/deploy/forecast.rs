@@ -15,8 +15,10 @@ use super::{
     release::Release,
 };
 use crate::{
-    errors::program_error, override_file::recreation::has_settings,
-    programs::process::run_for_messages, project::LocalContainer,
+    errors::program_error,
+    override_file::recreation::has_settings,
+    programs::process::run_for_messages,
+    project::{LocalContainer, Project},
 };
 
 /// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.
@@ -31,7 +33,9 @@ pub(super) async fn changes(
     if services.is_empty() {
         return Ok(Changes::default());
     }
-    let mut line = engine.compose(&[
+    let overrides = without_copied_files(release.project);
+    let extra_file = (!overrides.is_empty()).then_some("--file=-");
+    let mut line = engine.compose(extra_file.as_slice()).with([
         "--dry-run",
         "up",
         "--no-start",
@@ -48,7 +52,7 @@ pub(super) async fn changes(
             line.args.push(format!("--scale={name}={count}"));
         }
     }
-    let report = run_for_messages(&line.with(services)).await;
+    let report = run_for_messages(&line.with(services), overrides.as_bytes()).await;
     let report = report.map_err(|cause| {
         program_error(
             "`docker compose up --dry-run` failed, so nothing was changed",
@@ -79,6 +83,24 @@ pub(super) async fn changes(
         }
     }
     Ok(changes)
+}
+
+/// Returns an override for the secrets and configs that Compose copies into a container, which the
+/// dry run of version 2.26 fails to simulate. Their contents are no part of a service's hash.
+fn without_copied_files(project: &Project) -> String {
+    let mut text = String::new();
+    for (section, declared) in [("secrets", &project.secrets), ("configs", &project.configs)] {
+        let entries = declared.as_object().into_iter().flatten();
+        let copied = entries
+            .filter(|(_, entry)| entry["environment"].is_string() || entry["content"].is_string());
+        let overrides = Vec::from_iter(
+            copied.map(|(name, _)| format!("{name:?}: !override {{file: /dev/null}}")),
+        );
+        if !overrides.is_empty() {
+            text += &format!("{section}: {{{}}}\n", overrides.join(", "));
+        }
+    }
+    text
 }
 
 async fn is_unchanged(

@@ -1,10 +1,21 @@
 //! The images of a release. They are complete before any container is touched.
 
-use std::{collections::BTreeMap, env, io, process::Stdio};
+use std::{
+    collections::BTreeMap,
+    env, io,
+    process::{ExitStatus, Stdio},
+};
 
-use problem::{Code, Error};
+use discovery::docker::compose::PROJECT;
+use docker::Image;
+use problem::{Code, Error, Problem};
+use tokio::{
+    io::{AsyncBufReadExt as _, BufReader},
+    process::Command,
+};
 
 use super::{
+    build_context,
     effects::{Ending, Engine as _, ONLY_TASK, Progress},
     engine::DockerEngine,
     record::Record,
@@ -16,6 +27,7 @@ use crate::{
     engine::{Store, image},
     errors::program_error,
     options::DeployOptions,
+    programs::variables::UNSET_WARNING,
 };
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
@@ -34,25 +46,230 @@ pub async fn provide(
         return Ok(());
     }
     console.warn_if_failed(snapshots::keep_images(&engine.docker, &release.project.name).await);
-    let provide = async |action: &[&str], services: &[&str]| {
-        if !services.is_empty() {
-            progress.begin_with_output(&services.join(", "), action[0]);
-            run_compose(engine, action, services).await?;
-            progress.end(ONLY_TASK, Ending::Done);
-        }
-        Ok::<_, Error>(())
+    let provider = Provider {
+        engine,
+        release,
+        progress,
+        console,
     };
-    let built = built(release, options);
-    let before = image_ids(engine, release, &built).await;
-    let outcome = provide(&["build"], &built).await;
-    // A failed build may have finished some of its images.
-    let after = image_ids(engine, release, &built).await;
-    console.warn_if_failed(remove_superseded(engine, before, after).await);
-    outcome.map_err(|error| error.problem.coded(Code::BuildFailed))?;
-    // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
-    let mut pull = vec!["pull"];
-    pull.extend(options.pull.then_some("--policy=always"));
-    provide(&pull, &pulled(engine, release, options).await).await
+    provider.build(&built(release, options)).await?;
+    provider.pull(options).await
+}
+
+struct Provider<'a> {
+    engine: &'a DockerEngine,
+    release: &'a Release<'a>,
+    progress: &'a dyn Progress,
+    console: Console,
+}
+
+impl Provider<'_> {
+    async fn build(&self, services: &[&str]) -> Result<(), Error> {
+        let private = build_context::prepare(self.engine, self.release.project, services)?;
+        self.console
+            .warn(private.iter().filter_map(|private| private.warning.clone()));
+        let file = private
+            .as_ref()
+            .map(|private| format!("--file={}", private.file.display()));
+        let arguments = Vec::from_iter(file.as_deref().into_iter().chain(["build"]));
+        let mut before = BTreeMap::new();
+        for name in services {
+            let image = self
+                .engine
+                .docker
+                .image(&self.release.project.image_name(name))
+                .await;
+            before.extend(image.map(|image| (*name, image)));
+        }
+        let outcome = self.run("build", &arguments, services).await;
+        // A failed build may have finished some of its images.
+        self.console.warn_if_failed(self.record_build(before).await);
+        outcome.map_err(|error| error.problem.coded(Code::BuildFailed).into())
+    }
+
+    /// Records the images that a build has superseded, and removes those that earlier builds have.
+    async fn record_build(&self, before: BTreeMap<&str, Image>) -> Result<(), Error> {
+        let engine = self.engine;
+        let mut replaced = Vec::new();
+        for (name, old) in before {
+            if let Some(new) = image_id(engine, self.release, name)
+                .await
+                .filter(|new| *new != old.id)
+            {
+                replaced.push((name, old, new));
+            }
+        }
+        if replaced.is_empty() {
+            return Ok(());
+        }
+        let mut record = stored_record(engine).await?;
+        for (name, old, new) in replaced {
+            if let Some(tag) = &self.release.service(name).image {
+                let is_known = record
+                    .overwritten_tags
+                    .get(tag)
+                    .is_some_and(|id| *id == old.id || *id == new);
+                if is_known || self.was_pulled(&old).await {
+                    record.overwritten_tags.insert(tag.clone(), new);
+                    self.console.warn((!is_known).then(|| {
+                        Problem::warning(
+                            "images",
+                            format!("the build has replaced the registry's {tag} on this host"),
+                        )
+                        .fix("to deploy the registry's image instead, add --no-build")
+                    }));
+                }
+            }
+            record
+                .superseded_images
+                .extend(record.previous_images.insert(name.to_owned(), old.id));
+        }
+        remove_superseded(engine, &mut record).await;
+        engine.store(&record).await
+    }
+
+    /// The containerd store gives a digest to built images too, so there Compose's label decides.
+    async fn was_pulled(&self, image: &Image) -> bool {
+        let has_digest = image.repo_digests.iter().flatten().next().is_some();
+        let has_classic_store = async || {
+            self.engine
+                .docker
+                .info()
+                .await
+                .is_ok_and(|info| !info.has_containerd_store())
+        };
+        has_digest && (image.label(PROJECT).is_none() || has_classic_store().await)
+    }
+
+    async fn pull(&self, options: &DeployOptions) -> Result<(), Error> {
+        // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
+        const ALWAYS: &[&str] = &["pull", "--policy=always"];
+        let services = pulled(self.engine, self.release, options).await;
+        let outcome = self
+            .run(
+                "pull",
+                if options.pull { ALWAYS } else { &["pull"] },
+                &services,
+            )
+            .await;
+        outcome.map_err(|error| error.fix(login_hint()))?;
+        if !options.no_build {
+            return Ok(());
+        }
+        // Compose ignores a failed pull of an image that it could build.
+        for name in services {
+            if image_id(self.engine, self.release, name).await.is_none() {
+                let what = format!("cannot pull the image of {name}, so nothing was changed");
+                return Err(program_error(&what, "see Compose's output above").fix(login_hint()));
+            }
+        }
+        let tags = stored_record(self.engine).await?.overwritten_tags;
+        // The built image can still run, so a failure gets only the warning below.
+        if self
+            .run("pull", ALWAYS, &self.overwritten(&tags).await)
+            .await
+            .is_err()
+        {
+            self.progress.end(ONLY_TASK, Ending::Failed);
+        }
+        for name in self.overwritten(&tags).await {
+            let what = format!(
+                "{name} keeps the image that was built on this host, because the pull did not replace it"
+            );
+            self.console
+                .warn([Problem::warning("images", what).fix(login_hint())]);
+        }
+        Ok(())
+    }
+
+    /// The services that may be pulled, and whose tags still have the built images in `tags`.
+    async fn overwritten(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
+        let mut services = Vec::new();
+        for name in self
+            .release
+            .services()
+            .filter(|name| self.release.replicas(name) > 0)
+        {
+            let service = self.release.service(name);
+            if let Some(built) = service.image.as_ref().and_then(|tag| tags.get(tag))
+                && service.pull_policy != "never"
+                && image_id(self.engine, self.release, name).await.as_ref() == Some(built)
+            {
+                services.push(name);
+            }
+        }
+        services
+    }
+
+    /// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.
+    async fn run(&self, action: &str, arguments: &[&str], services: &[&str]) -> Result<(), Error> {
+        if services.is_empty() {
+            return Ok(());
+        }
+        self.progress
+            .begin_with_output(&services.join(", "), action);
+        let mut command = self
+            .engine
+            .compose_for_user(arguments)
+            .with(services)
+            .command();
+        command
+            .stdin(Stdio::null())
+            .stdout(io::stderr())
+            .stderr(io::stderr());
+        if env::var_os(NO_ATTESTATIONS).is_none() {
+            command.env(NO_ATTESTATIONS, "1");
+        }
+        // A pipe costs the user Compose's live progress, so it is used only where needed.
+        let status = match self.release.project.unset_variables.is_empty() {
+            true => command.status().await,
+            false => self.run_without_unset_warnings(command).await,
+        };
+        let cause = match status {
+            Ok(status) if status.success() => {
+                self.progress.end(ONLY_TASK, Ending::Done);
+                return Ok(());
+            }
+            Ok(status) => format!("Compose failed ({status}); see its output above"),
+            Err(error) => format!("cannot run Compose: {error}"),
+        };
+        Err(program_error(
+            &format!("cannot {action} the images, so nothing was changed"),
+            &cause,
+        ))
+    }
+
+    async fn run_without_unset_warnings(&self, mut command: Command) -> io::Result<ExitStatus> {
+        // `sidecar up` has warned already, with the names that are safe to print.
+        if self.release.plan.stage.is_none() {
+            let warning =
+                Problem::warning("variables", "the project uses a variable that is not set");
+            self.console
+                .warn([warning.fix("to see its name, run `docker compose config --quiet`")]);
+        }
+        let mut child = command.stderr(Stdio::piped()).spawn()?;
+        let mut lines = BufReader::new(child.stderr.take().expect("it is piped")).split(b'\n');
+        while let Some(line) = lines.next_segment().await? {
+            let line = String::from_utf8_lossy(&line);
+            if !line.contains(UNSET_WARNING) {
+                (self.console.line)(&line);
+            }
+        }
+        child.wait().await
+    }
+}
+
+/// Each user has separate logins, and some deploys run as root.
+fn login_hint() -> String {
+    let login = match (rustix::process::geteuid().is_root(), env::var("USER")) {
+        (true, _) if env::var_os("SUDO_USER").is_some() => {
+            "`sudo docker login`, since this deploy runs as root,".to_owned()
+        }
+        (true, _) => "`docker login` as root".to_owned(),
+        (false, Ok(user)) => format!("`docker login` as {user}"),
+        (false, Err(_)) => "`docker login` without sudo".to_owned(),
+    };
+    format!("if the registry is private, run {login} on the host")
 }
 
 /// The services whose images are built.
@@ -96,31 +313,6 @@ pub async fn pulled<'a>(
     pulled
 }
 
-/// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.
-async fn run_compose(
-    engine: &DockerEngine,
-    action: &[&str],
-    services: &[&str],
-) -> Result<(), Error> {
-    let mut command = engine.compose_for_user(action).with(services).command();
-    command
-        .stdin(Stdio::null())
-        .stdout(io::stderr())
-        .stderr(io::stderr());
-    if env::var_os(NO_ATTESTATIONS).is_none() {
-        command.env(NO_ATTESTATIONS, "1");
-    }
-    let cause = match command.status().await {
-        Ok(status) if status.success() => return Ok(()),
-        Ok(status) => format!("Compose failed ({status}); see its output above"),
-        Err(error) => format!("cannot run Compose: {error}"),
-    };
-    Err(program_error(
-        &format!("cannot {} the images, so nothing was changed", action[0]),
-        &cause,
-    ))
-}
-
 /// The ID of the image that a new container of a service would have; `None` if the engine lacks it.
 pub(super) async fn image_id(
     engine: &DockerEngine,
@@ -131,36 +323,21 @@ pub(super) async fn image_id(
     Some(image.ok()?.id)
 }
 
-async fn image_ids<'a>(
-    engine: &DockerEngine,
-    release: &Release<'_>,
-    services: &[&'a str],
-) -> BTreeMap<&'a str, String> {
-    let mut ids = BTreeMap::new();
-    for name in services {
-        ids.extend(image_id(engine, release, name).await.map(|id| (*name, id)));
-    }
-    ids
+async fn stored_record(engine: &DockerEngine) -> Result<Record, Error> {
+    let store = Store::open(&engine.docker, &engine.project).await?;
+    Ok(Record::read(
+        store.body(),
+        &snapshots::list(&engine.docker, &engine.project).await?,
+    ))
 }
 
-/// Records the images that a build has superseded, and removes those that earlier builds have. An image that a container still
+/// Removes superseded images, and forgets the tags that have gone. An image that a container still
 /// uses is tried again after the next build.
-async fn remove_superseded(
-    engine: &DockerEngine,
-    before: BTreeMap<&str, String>,
-    after: BTreeMap<&str, String>,
-) -> Result<(), Error> {
-    if before == after {
-        return Ok(());
-    }
-    let (docker, project) = (&engine.docker, &engine.project);
-    let store = Store::open(docker, project).await?;
-    let mut record = Record::read(store.body(), &snapshots::list(docker, project).await?);
-    for (service, id) in before {
-        if after.get(service) != Some(&id) {
-            record
-                .superseded_images
-                .extend(record.previous_images.insert(service.to_owned(), id));
+async fn remove_superseded(engine: &DockerEngine, record: &mut Record) {
+    let docker = &engine.docker;
+    for (tag, id) in std::mem::take(&mut record.overwritten_tags) {
+        if docker.image(&tag).await.is_ok_and(|image| image.id == id) {
+            record.overwritten_tags.insert(tag, id);
         }
     }
     for id in std::mem::take(&mut record.superseded_images) {
@@ -177,5 +354,4 @@ async fn remove_superseded(
             record.superseded_images.insert(id);
         }
     }
-    engine.store(&record).await
 }

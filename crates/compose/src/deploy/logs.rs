@@ -1,6 +1,9 @@
 //! The end of a failed container's log. It goes to the log of a pipeline, which more people read than that of a host.
 
+use std::{cmp::Reverse, path::Path};
+
 use docker::DockerClient;
+use host::files::user_file;
 
 use crate::project::{Project, sections::unescaped};
 
@@ -8,6 +11,9 @@ const LINES: usize = 15;
 const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
 /// A shorter value, such as `true`, occurs in any log.
 const SECRET_BYTES_MIN: usize = 6;
+/// Maximum size of a secret's file.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+const MASK: &str = "***";
 
 /// Empty if its log driver has none.
 pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
@@ -15,29 +21,95 @@ pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
     log.unwrap_or_default().lines().map(str::to_owned).collect()
 }
 
-/// The values of the variables that are named like secrets.
+/// The texts to mask: forwarded variables, Compose secrets, passwords in URLs, and the variables
+/// that are named like secrets. A log has lines, so each line of a value counts by itself.
 pub fn secrets(project: &Project) -> Vec<String> {
-    let variables = project
+    let mut values = project.confidential_values.clone();
+    // A tag is no secret, and tells which version has failed.
+    values.retain(|value| {
+        let mut images = project.services.values().flat_map(|service| &service.image);
+        !images.any(|image| image.ends_with(&format!(":{value}")))
+    });
+    for (name, value) in project
         .services
         .values()
-        .flat_map(|service| &service.environment);
-    variables
-        .filter(|(name, _)| {
-            SECRET_WORDS
-                .iter()
-                .any(|word| name.to_uppercase().contains(word))
-        })
-        .filter_map(|(_, value)| value.as_str())
-        .filter(|value| value.len() >= SECRET_BYTES_MIN)
-        .map(unescaped)
-        .collect()
+        .flat_map(|service| &service.environment)
+    {
+        let value = unescaped(value.as_str().unwrap_or_default());
+        values.extend(url_passwords(&value).map(str::to_owned));
+        if SECRET_WORDS
+            .iter()
+            .any(|word| name.to_uppercase().contains(word))
+        {
+            values.push(value);
+        }
+    }
+    for (_, secret) in project.secrets.as_object().into_iter().flatten() {
+        if let Some(file) = secret["file"].as_str()
+            && let Ok(text) = user_file::read(Path::new(&unescaped(file)), FILE_BYTES_MAX)
+        {
+            values.push(text.to_string());
+        }
+    }
+    let lines = values.iter().flat_map(|value| value.lines()).map(str::trim);
+    let mut secrets = Vec::from_iter(
+        lines
+            .filter(|line| line.len() >= SECRET_BYTES_MIN)
+            .map(str::to_owned),
+    );
+    // Masking a part of a secret first would leave its rest readable.
+    secrets.sort_by_key(|secret| Reverse(secret.len()));
+    secrets
 }
 
+/// Also masks the password of any URL, which may be short or percent-encoded.
 pub fn redacted(lines: Vec<String>, secrets: &[String]) -> Vec<String> {
     let redact = |line: String| {
-        secrets
+        let line = secrets
             .iter()
-            .fold(line, |line, secret| line.replace(secret, "***"))
+            .fold(line, |line, secret| line.replace(secret, MASK));
+        url_passwords(&line).fold(line.clone(), |line, password| {
+            line.replace(&format!(":{password}@"), &format!(":{MASK}@"))
+        })
     };
     lines.into_iter().map(redact).collect()
+}
+
+fn url_passwords(text: &str) -> impl Iterator<Item = &str> {
+    text.split("://").skip(1).filter_map(|rest| {
+        let authority = rest.split(['/', ' ']).next()?;
+        let (credentials, _) = authority.rsplit_once('@')?;
+        Some(credentials.split_once(':')?.1)
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn secrets_are_masked_in_every_form_but_the_tag_is_not() {
+        let web = json!({ "image": "shop:1a2b3c4", "environment": { "DSN": "mysql://shop:in-a-url@db/shop" } });
+        let mut project =
+            Project::parse(&json!({ "services": { "web": web } }).to_string()).unwrap();
+        project.confidential_values = ["1a2b3c4", "hunter", "hunter-two", "line-one\r\nline-two"]
+            .map(Into::into)
+            .into();
+        for (line, expected) in [
+            (
+                "version 1a2b3c4 at http://web:80/a@b",
+                "version 1a2b3c4 at http://web:80/a@b",
+            ),
+            ("password in-a-url, hunter-two", "password ***, ***"),
+            ("key line-two", "key ***"),
+            (
+                "redis://:a%21@cache amqp://u:p@ss@mq/",
+                "redis://:***@cache amqp://u:***@mq/",
+            ),
+        ] {
+            assert_eq!(redacted(vec![line.into()], &secrets(&project)), [expected]);
+        }
+    }
 }

@@ -8,6 +8,7 @@
 //! the next run repairs a killed one. Each drain, hold and lock ends by itself.
 
 mod batches;
+mod build_context;
 pub mod changes;
 pub mod effects;
 pub mod engine;

@@ -32,6 +32,9 @@ pub struct Record {
     /// The IDs of older images that were still in use at the last build.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) superseded_images: BTreeSet<String>,
+    /// The tags whose pulled image a build has replaced, each with the ID of the built one.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) overwritten_tags: BTreeMap<String, String>,
 }
 
 impl Record {

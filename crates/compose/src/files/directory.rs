@@ -18,6 +18,8 @@ use serde::{Deserialize, Serialize};
 
 use super::{
     content::{self, Content},
+    environment::Environment,
+    history::History,
     manifest::Manifest,
     root::{self, Root, content_of},
     sqlite::DatabaseUse,
@@ -40,6 +42,7 @@ pub(super) const BACKUPS: &str = "replaced";
 #[serde(default)]
 pub struct Record {
     pub manifest: Manifest,
+    pub history: History,
     pub(super) changes: Vec<Change>,
     pub copies: Vec<UnfinishedCopy>,
     /// By volume or directory: the state in which a move left such a copy.
@@ -86,6 +89,11 @@ pub(super) struct Change {
 }
 
 impl Record {
+    /// The stored variables, including those that are no longer listed.
+    pub fn variables(&self) -> Environment {
+        self.history.values(&self.manifest.environment)
+    }
+
     pub fn copy_state(&self, source: &str) -> Option<CopyState> {
         match self.fingerprints.get(source) {
             Some(fingerprint) => Some(CopyState {

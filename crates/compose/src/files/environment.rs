@@ -40,6 +40,15 @@ impl Environment {
             .filter_map(|(name, value)| Some((name, value.as_ref()?)))
     }
 
+    /// The names of the variables without a value.
+    pub fn unset(&self) -> impl Iterator<Item = &String> {
+        self.0.keys().filter(|name| self.get(name).is_none())
+    }
+
+    pub fn get(&self, name: &str) -> Option<&String> {
+        self.0.get(name)?.as_ref()
+    }
+
     /// A hash of each value, by which hosts can be compared without sending secrets back.
     pub fn digests(&self) -> BTreeMap<String, u64> {
         let digests = self

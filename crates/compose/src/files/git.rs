@@ -7,6 +7,7 @@ use std::{
     process::Command,
 };
 
+use documents::deploys::DIRTY;
 use host::programs::program_output::run_blocking;
 
 const SUBMODULE_MODE: &str = " 160000 ";
@@ -16,6 +17,14 @@ const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..150;
 /// Git's own abbreviation depends on the clone.
 const COMMIT_DIGITS: usize = 8;
 
+/// Git sets these for its hooks. They would make it list the files of another directory or repository.
+const REPOSITORY_VARIABLES: [&str; 5] = [
+    "GIT_COMMON_DIR",
+    "GIT_DIR",
+    "GIT_INDEX_FILE",
+    "GIT_OBJECT_DIRECTORY",
+    "GIT_WORK_TREE",
+];
 /// The group `nogroup`.
 const NO_GROUP: u32 = 65_534;
 
@@ -23,7 +32,25 @@ fn git(directory: &Path) -> Command {
     let mut git = Command::new("git");
     // A partial clone would ask its server for each unknown object.
     git.current_dir(directory).env("GIT_NO_LAZY_FETCH", "1");
+    if has_own_repository(directory) {
+        for variable in REPOSITORY_VARIABLES {
+            git.env_remove(variable);
+        }
+    }
     git
+}
+
+/// Whether a directory belongs to the `.git` at or above it. A work tree that the user has named
+/// has nothing to do with a repository around that tree.
+fn has_own_repository(directory: &Path) -> bool {
+    let work_tree =
+        env::var_os("GIT_WORK_TREE").and_then(|tree| Path::new(&tree).canonicalize().ok());
+    let boundary = work_tree
+        .filter(|tree| directory.starts_with(tree))
+        .unwrap_or_default();
+    directory
+        .ancestors()
+        .any(|above| above.starts_with(&boundary) && above.join(".git").exists())
 }
 
 /// Returns Git's output, unless it fails. A repository's settings can name programs, so root runs Git as the owner of the
@@ -52,7 +79,7 @@ pub fn commit(directory: &Path) -> Option<String> {
         directory,
         &["status", "--porcelain", "--untracked-files=no"],
     )?;
-    let mark = if changes.is_empty() { "" } else { "-dirty" };
+    let mark = if changes.is_empty() { "" } else { DIRTY };
     Some(format!("{}{mark}", head.get(..COMMIT_DIGITS)?))
 }
 
@@ -103,6 +130,19 @@ pub fn left_out(directory: &Path) -> io::Result<Vec<String>> {
     Ok(list(directory, &["--stage", "-t"])?
         .iter()
         .filter_map(left_out)
+        .collect())
+}
+
+/// The checked-out submodules and embedded repositories that the index lists, without those inside them.
+pub fn nested_repositories(directory: &Path) -> io::Result<Vec<String>> {
+    let repository = |line: &String| {
+        let (head, name) = line.split_once('\t')?;
+        (head.contains(SUBMODULE_MODE) && directory.join(name).join(".git").exists())
+            .then(|| name.to_owned())
+    };
+    Ok(list(directory, &["--stage", "-t"])?
+        .iter()
+        .filter_map(repository)
         .collect())
 }
 

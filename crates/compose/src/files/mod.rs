@@ -8,6 +8,7 @@ pub mod content;
 pub mod directory;
 mod environment;
 pub mod git;
+pub mod history;
 pub mod manifest;
 mod mount;
 pub mod names;

@@ -30,6 +30,8 @@ pub struct Upload {
     /// As it was at the beginning.
     pub directory: Directory,
     pub scratch: Scratch,
+    /// The commit of the checkout.
+    pub commit: Option<String>,
     /// The project directory, and the copy of the release in the scratch directory.
     installed: Root,
     received: Root,
@@ -61,7 +63,9 @@ impl Upload {
         manifest
             .entries
             .retain(|entry| !Path::new(&entry.path).starts_with(OWN_DIRECTORY));
-        manifest.environment.fill_from(&old.environment);
+        manifest
+            .environment
+            .fill_from(&directory.record.variables());
         let mut paths = directory.record.paths();
         paths.extend(manifest.paths());
         if old.project.is_empty() {
@@ -103,6 +107,7 @@ impl Upload {
             changes: Vec::new(),
             displaced: Vec::new(),
             is_installed: false,
+            commit: None,
         })
     }
 
@@ -482,6 +487,22 @@ impl Upload {
         self.other_file(path, |_| true, is_unwritten).is_none()
     }
 
+    /// The paths that `include` has sent before, and that this release lacks.
+    pub fn dropped_includes(&self) -> Vec<String> {
+        let mut paths = self.directory.record.manifest.included.clone();
+        paths.retain(|path| self.manifest.entries_in(path).next().is_none());
+        paths
+    }
+
+    /// Gives a record the values of this run, but not its files or its list of variables.
+    pub fn store_variables(&self, record: &mut Record) {
+        record.history.store(
+            &mut record.manifest.environment,
+            &self.manifest.environment,
+            self.commit.as_ref(),
+        );
+    }
+
     /// Whether [`Upload::install`] has anything to do.
     pub fn is_due(&self) -> bool {
         !self.is_installed
@@ -513,7 +534,12 @@ impl Upload {
         self.displaced
             .iter()
             .try_for_each(|path| directory.back_up(path))?;
-        directory.record.manifest = self.manifest.clone();
+        self.store_variables(&mut directory.record);
+        let Record {
+            history, manifest, ..
+        } = &mut directory.record;
+        history.change_list(&manifest.environment, &self.manifest.environment);
+        manifest.clone_from(&self.manifest);
         directory.record.changes = self
             .changes
             .iter()

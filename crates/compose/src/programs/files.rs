@@ -230,11 +230,16 @@ impl Files {
     }
 }
 
+/// The name under which a process writes the next override file.
+pub(crate) fn draft_name(process: &str) -> String {
+    format!(".{OTHER_NAME}-{process}.yaml")
+}
+
 impl OverrideFile {
     /// Labels in the text may have the values of variables. So it gets the owner and mode of their file, and is private if
     /// they come from a shell.
     pub fn draft(&self, text: &str, files: &Files) -> Result<Draft, Error> {
-        let name = format!(".{OTHER_NAME}-{}.yaml", std::process::id());
+        let name = draft_name(&std::process::id().to_string());
         let write = || -> io::Result<Draft> {
             let model = fs::metadata(files.variables.as_ref().unwrap_or(&files.of_user[0]))?;
             let mode = if files.has_forwarded_variables {

@@ -46,8 +46,8 @@ pub(crate) async fn run(line: &CommandLine, input: &[u8]) -> Result<String, Stri
 }
 
 /// Runs a program, and returns its output followed by its messages.
-pub(crate) async fn run_for_messages(line: &CommandLine) -> Result<String, String> {
-    let output = within_timeout(line.command(), &[]).await?;
+pub(crate) async fn run_for_messages(line: &CommandLine, input: &[u8]) -> Result<String, String> {
+    let output = within_timeout(line.command(), input).await?;
     let both = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&both).into_owned())
 }

@@ -8,6 +8,10 @@ use crate::files::{Environment, names::value_in};
 
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
+/// Follows the name in Compose's warning of an unset variable. That "name" may be the part of a
+/// password after a `$`, so the warning is never passed on.
+pub(crate) const UNSET_WARNING: &str = " variable is not set";
+
 /// They may come from the environment or from files, and refer to each other.
 #[derive(Debug, Default)]
 pub struct Variables {
@@ -65,7 +69,7 @@ fn listed_value(listed: &str, name: &str) -> Option<String> {
 /// Finds the names in Compose's warnings `The "NAME" variable is not set`.
 pub(super) fn unset_in(messages: &str) -> BTreeSet<String> {
     let names = messages.lines().filter_map(|line| {
-        let (start, _) = line.split_once(" variable is not set")?;
+        let (start, _) = line.split_once(UNSET_WARNING)?;
         Some(
             start
                 .rsplit(' ')

@@ -51,8 +51,11 @@ pub struct Project {
     pub services: BTreeMap<String, ComposeService>,
     pub networks: BTreeMap<String, Network>,
     pub volumes: Volumes,
-    secrets: Value,
-    configs: Value,
+    pub(crate) secrets: Value,
+    pub(crate) configs: Value,
+    /// The values of the forwarded variables, and of those from which Compose makes secrets.
+    #[serde(skip)]
+    pub confidential_values: Vec<String>,
     /// The variables that Compose has replaced with an empty string, since they are not set.
     #[serde(skip)]
     pub unset_variables: BTreeSet<String>,

@@ -11,7 +11,8 @@ use serde::{Deserialize, Serialize};
 use crate::words::{DeployProgress, DifferenceKind};
 
 /// The end of a commit whose checkout has changes.
-const DIRTY: &str = "-dirty";
+/// Follows the commit of a checkout with changes.
+pub const DIRTY: &str = "-dirty";
 
 /// A version of a project. Both keys are null if it is unknown.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]

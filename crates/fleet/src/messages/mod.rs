@@ -11,7 +11,7 @@ use std::{
 };
 
 use compose::{
-    files::{Conflict, Manifest, Mount},
+    files::{Conflict, Manifest, Mount, history::PastDeploy},
     rules::{Action, Data, FailedCheck, teardown::Declarations},
 };
 use docker::is_anonymous_volume;
@@ -28,7 +28,7 @@ pub struct Revision(u32);
 impl Revision {
     /// Adds the requests after [`Request::Logs`], and a second [`Request::Check`].
     pub const V0_7: Self = Self(1);
-    /// Adds [`Request::Digest`], and fixes that are worded for `--move-data`.
+    /// Adds the requests after [`Request::LastLines`], and fixes that are worded for `--move-data`.
     pub const V0_8: Self = Self(2);
     pub const CURRENT: Self = Self::V0_8;
 }
@@ -120,6 +120,13 @@ pub enum Request {
     LastLines(String),
     /// [`Digest`].
     Digest(DataMount),
+    /// [`ImageHistory`] of these variables.
+    ImageHistory(Vec<String>),
+    /// Records a run that has passed its last check. It `is_complete` if it covered all hosts and services.
+    RecordSuccess {
+        deploy: PastDeploy,
+        is_complete: bool,
+    },
 }
 
 /// A host, before it has seen the release.
@@ -168,6 +175,8 @@ pub struct HostReport {
     pub inputs: Vec<Input>,
     /// The sent files that the run deletes.
     pub deletions: Vec<String>,
+    /// The paths that are no longer under `include`. They stay on the host, but builds lack them.
+    pub dropped_includes: Vec<String>,
     /// The Compose files and the `.env` that Compose has found.
     pub found_files: Vec<String>,
     pub own_files: Vec<HostFile>,
@@ -204,6 +213,7 @@ pub struct Service {
     /// Whether this host would run it: it is chosen, or a job that a chosen one awaits.
     pub is_local: bool,
     pub is_built: bool,
+    pub image: Option<String>,
     /// Whether plain Compose runs it on this host, so that other hosts cannot reach it.
     pub is_unmanaged: bool,
     pub depends_on: Vec<String>,
@@ -338,6 +348,16 @@ pub struct PlannedBackup {
     pub path: String,
     /// The free space at that path, if it is on another disk than the copy.
     pub free_bytes: Option<u64>,
+}
+
+/// What a host knows of the variables that select images. Unlike other stored values, theirs are no secrets.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ImageHistory {
+    pub values: BTreeMap<String, String>,
+    /// By variable: the commit that brought its value.
+    pub commits: BTreeMap<String, String>,
+    pub deploys: Vec<PastDeploy>,
 }
 
 /// What a host has to do, once it has the images.

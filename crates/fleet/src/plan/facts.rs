@@ -8,8 +8,8 @@ use documents::deploys::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{
-    Container, DataMount, Description, HostReport, Input, Revision, Service, Teardown, Work,
-    compat::StageRequest,
+    Container, DataMount, Description, HostReport, ImageHistory, Input, Revision, Service,
+    Teardown, Work, compat::StageRequest,
 };
 
 /// The user's arguments.
@@ -21,6 +21,8 @@ pub struct UpOptions {
     pub replace_secrets: bool,
     /// The Git commit of the checkout.
     pub commit: Option<String>,
+    /// `sidecar up` with the arguments that select the project, its hosts, its services and their images.
+    pub command: String,
     pub deploy: DeployOptions,
 }
 
@@ -55,6 +57,7 @@ pub struct Host {
     pub has_banner: bool,
     pub description: Description,
     pub report: HostReport,
+    pub image_history: ImageHistory,
     /// The files whose content this run has sent to it.
     pub received: Vec<String>,
     pub work: Work,

@@ -3,7 +3,8 @@
 //! `membership` finds the hosts that join, `placement` the errors in the list of hosts, and
 //! `variables` those that a host lacks. `data` decides what moves or is copied, with the help of
 //! `mounts`, `inputs`, `moves` and `conflicts`. `schedule` has the order of the steps, and
-//! `rollback` knows which moves a failure undoes.
+//! `rollback` knows which moves a failure undoes. `versions` finds the command that returns to an
+//! earlier deploy.
 
 mod conflicts;
 pub mod data;
@@ -18,6 +19,7 @@ pub mod schedule;
 #[cfg(test)]
 mod tests;
 pub(crate) mod variables;
+pub mod versions;
 
 pub use self::{
     facts::{Host, UpOptions},

@@ -1,6 +1,7 @@
 mod inputs;
 mod moves;
 mod refusals;
+mod versions;
 
 use compose::{
     options::StageKind,

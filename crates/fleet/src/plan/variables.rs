@@ -32,7 +32,7 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
                     Problem::warning(PART, what)
-                        .fix("unset it to keep the value from the previous deploy"),
+                        .fix("if that is a mistake, set it and run the command again"),
                 )
             }
             _ => None,
@@ -49,6 +49,18 @@ pub(crate) fn changed(host: &Host, shell: &Environment) -> Vec<String> {
     let mut digests = shell.digests();
     digests.retain(|name, digest| host.report.stored_variables.get(name) != Some(digest));
     digests.into_keys().collect()
+}
+
+/// The listed variables that the shell lacks, and that a host has stored.
+pub(crate) fn reused(host: &Host, shell: &Environment, references: &References) -> Vec<String> {
+    let stored = shell
+        .unset()
+        .filter(|name| host.report.stored_variables.contains_key(*name));
+    let describe = |name: &String| match references.defined_variables.contains(name) {
+        true => format!("{name} (overrides .env)"),
+        false => name.clone(),
+    };
+    stored.map(describe).collect()
 }
 
 /// A new host lacks the stored values, and a failed deploy may have reached only some hosts.
@@ -85,12 +97,7 @@ fn unknown_path(name: &str, references: &References) -> Option<Problem> {
 
 /// Passes on Compose's warning. In an env file, it may be about the part of a password after a `$`, which must not be printed.
 fn unset(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
-    let is_variable = |name: &&String| {
-        references.used_variables.contains(*name)
-            || name
-                .chars()
-                .all(|char| char.is_ascii_uppercase() || char == '_')
-    };
+    let is_variable = |name: &&String| references.used_variables.contains(*name);
     let unlisted = host
         .report
         .unset_variables

@@ -18,7 +18,7 @@ use problem::Problem;
 
 use super::{
     references::{NameSource, References},
-    settings::Settings,
+    settings::{Settings, instead_of_forwarding},
     yaml::FILE_BYTES_MAX,
 };
 
@@ -212,7 +212,19 @@ impl Checkout {
                  to .gitignore",
             ));
         }
-        let variables = &self.references.shell_variables;
+        let mut variables = Vec::new();
+        for name in &self.references.shell_variables {
+            match instead_of_forwarding(name) {
+                Some(alternative) => problems.push(
+                    Problem::warning(
+                        "files",
+                        format!("{name} is set in this shell, but has no effect on the hosts"),
+                    )
+                    .fix(alternative),
+                ),
+                None => variables.push(name),
+            }
+        }
         if !variables.is_empty() {
             let problem = Problem::warning(
                 "files",
@@ -226,6 +238,43 @@ impl Checkout {
             );
         }
         Ok(problems)
+    }
+
+    /// Whether the Dockerfile of a service copies files at or below a path.
+    pub(crate) fn is_copied_by(&self, service: &str, path: &str) -> bool {
+        let builds = self
+            .references
+            .builds
+            .iter()
+            .filter(|build| build.service == service);
+        builds
+            .flat_map(|build| &build.copied)
+            .any(|copied| overlap(path, copied))
+    }
+
+    /// The paths in submodules and embedded repositories whose content is not in a manifest.
+    pub(crate) fn gaps_in_submodules(&self, manifest: &Manifest) -> io::Result<Vec<String>> {
+        let mut gaps = Vec::new();
+        if self.tracked.is_empty() {
+            return Ok(gaps);
+        }
+        let mut open = git::nested_repositories(&self.root)?;
+        while let Some(repository) = open.pop() {
+            if manifest.entries_in(&repository).next().is_none() {
+                gaps.push(repository);
+            } else if !manifest.includes(&repository) {
+                let directory = self.root.join(&repository);
+                let in_project = |path| format!("{repository}/{path}");
+                gaps.extend(git::left_out(&directory)?.into_iter().map(in_project));
+                open.extend(
+                    git::nested_repositories(&directory)?
+                        .into_iter()
+                        .map(in_project),
+                );
+            }
+        }
+        gaps.retain(|path| !manifest.excludes(path));
+        Ok(gaps)
     }
 
     pub(super) fn is_secret(&self, path: &str) -> bool {
@@ -272,9 +321,20 @@ impl Checkout {
             .iter()
             .all(|file| file != path && is_placeholder(Path::new(file)))
         {
+            // Images are built only from the sent files.
+            let may_be_built_in = self
+                .references
+                .builds
+                .iter()
+                .any(|build| overlap(path, &build.context));
+            let alternative = if may_be_built_in {
+                ""
+            } else {
+                ", or remove it from `include` to keep the hosts' files"
+            };
             return Err(io::Error::other(format!(
-                "{} includes {path}, which is missing or empty in this checkout; build it first, \
-                 or remove it from `include` to keep the hosts' files",
+                "{} includes {path}, which is missing or empty in this checkout; build it \
+                 first{alternative}",
                 self.settings.title
             )));
         }
@@ -313,6 +373,11 @@ impl Checkout {
         }
         Ok(paths)
     }
+}
+
+/// Whether one of two paths contains the other.
+fn overlap(one: &str, other: &str) -> bool {
+    Path::new(one).starts_with(other) || Path::new(other).starts_with(one)
 }
 
 fn too_many() -> io::Error {

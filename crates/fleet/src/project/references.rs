@@ -2,7 +2,11 @@
 //!
 //! All else is left to Compose on the hosts, and so are the mistakes in these files.
 
-use std::{collections::BTreeSet, env, io, path::Path};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    env, io,
+    path::Path,
+};
 
 use compose::{
     files::names::{MAIN_NAMES, OVERRIDE_HEAD, OVERRIDE_NAMES, value_in},
@@ -35,8 +39,10 @@ pub struct References {
     pub services: Vec<String>,
     /// Variables that the files use, and that only this process has with their present value.
     pub shell_variables: BTreeSet<String>,
-    /// The variables that the Compose files use.
+    /// The variables that the Compose files use, and those that env files use in the form `${NAME}`.
     pub(crate) used_variables: BTreeSet<String>,
+    /// The forwarded variables in `image:` keys, each with the services whose image it selects.
+    pub(crate) image_variables: BTreeMap<String, BTreeSet<String>>,
     /// The variables in the paths of env files, secrets and configs.
     pub(crate) path_variables: BTreeSet<String>,
     /// The forwarded variables for which an env file has a value too.
@@ -76,6 +82,8 @@ struct Reader<'a> {
     root: &'a Path,
     scope: Scope,
     jobs: Vec<String>,
+    /// The services without an `image`, each with the one that it `extends`.
+    extensions: Vec<(String, String)>,
     /// The top-level `volumes` of each file.
     volumes: Vec<Value>,
     found: References,
@@ -92,6 +100,7 @@ impl References {
             root,
             scope: Scope::default(),
             jobs: Vec::new(),
+            extensions: Vec::new(),
             volumes: Vec::new(),
             found: Self::default(),
         };
@@ -145,6 +154,12 @@ impl References {
                 // A bare name takes its value from the shell.
                 let names = variables::names(line).chain(is_name(line).then_some(line));
                 names.for_each(|name| reader.compare_with_shell(name));
+                let braced =
+                    variables::names(line).filter(|name| line.contains(&format!("${{{name}}}")));
+                reader
+                    .found
+                    .used_variables
+                    .extend(braced.map(str::to_owned));
             }
         }
         if env::var(NAME_VARIABLE).is_ok_and(|own| own == name) {
@@ -160,6 +175,7 @@ impl References {
             .services
             .retain(|name| !reader.jobs.contains(name));
         reader.merge_volumes(&name);
+        reader.complete_image_variables(settings);
         Ok(Self {
             name,
             name_source,
@@ -199,6 +215,7 @@ impl Reader<'_> {
             return settings.files.clone();
         }
         if let Some(listed) = self.variable("COMPOSE_FILE") {
+            let listed = self.scope.interpolate(&listed).unwrap_or(listed);
             let separator = self.variable("COMPOSE_PATH_SEPARATOR");
             return listed
                 .split(separator.as_deref().unwrap_or(":"))
@@ -236,6 +253,7 @@ impl Reader<'_> {
         };
         for (name, service) in pairs(&document["services"]) {
             self.read_mounts(service, base);
+            self.read_image(&name, service);
             self.found
                 .builds
                 .extend(self.build(&name, &service["build"], base));
@@ -280,6 +298,36 @@ impl Reader<'_> {
                     .scope
                     .interpolate(&name)
                     .map_or(VolumeName::Unknown, VolumeName::Fixed);
+            }
+        }
+    }
+
+    fn read_image(&mut self, name: &str, service: &Value) {
+        let extends = &service["extends"];
+        if let Some(image) = service["image"].as_str() {
+            for variable in self.scope.dependencies(image) {
+                self.found
+                    .image_variables
+                    .entry(variable)
+                    .or_default()
+                    .insert(name.to_owned());
+            }
+        } else if let Some(base) = yaml::word(extends.get("service").unwrap_or(extends)) {
+            self.extensions.push((name.to_owned(), base));
+        }
+    }
+
+    /// Keeps the forwarded variables, and adds the services that inherit their images.
+    fn complete_image_variables(&mut self, settings: &Settings) {
+        let variables = &mut self.found.image_variables;
+        variables.retain(|name, _| settings.environment.contains(name));
+        for services in variables.values_mut() {
+            while let Some((heir, _)) = self
+                .extensions
+                .iter()
+                .find(|(heir, base)| services.contains(base) && !services.contains(heir))
+            {
+                services.insert(heir.clone());
             }
         }
     }

@@ -65,6 +65,18 @@ pub struct Settings {
     text: String,
 }
 
+/// Returns what to do for a variable that `environment` rejects; `None` for any other.
+pub(super) fn instead_of_forwarding(variable: &str) -> Option<&'static str> {
+    match variable {
+        "COMPOSE_PROJECT_NAME" => Some("set `name:` in sidecar.yaml"),
+        "COMPOSE_FILE" => Some("set `files:` in sidecar.yaml"),
+        "COMPOSE_ENV_FILES" => Some("set `env_files:` in sidecar.yaml"),
+        _ => RESERVED_VARIABLES
+            .contains(&variable)
+            .then_some("use another name if the project needs the value"),
+    }
+}
+
 impl Settings {
     pub fn parse(title: &str, text: &str) -> Self {
         let mut settings = Self {
@@ -182,10 +194,10 @@ impl Settings {
                     "invalid entry for {name:?} under `environment`: list only variable names, \
                      and set the values in your shell"
                 )
-            } else if RESERVED_VARIABLES.contains(&name) {
+            } else if let Some(alternative) = instead_of_forwarding(name) {
                 format!(
                     "{name} cannot be forwarded, because it would change how Docker runs on the \
-                     hosts; remove it from `environment`"
+                     hosts; remove it from `environment`, and {alternative}"
                 )
             } else {
                 self.environment.push(item);

@@ -149,9 +149,10 @@ services: {web: {<<: *app, ports: !reset []}}";
 fn variables_are_replaced_as_by_compose() {
     let scope = Scope {
         forwarded: [("TAG".into(), "$v1".into())].into(),
-        env_files: "A=1\nEMPTY=\nexport A='2' # last\nTAG=old\nFILE=$A.env\nLOOP=$LOOP".into(),
+        env_files: "A=1\nEMPTY=\nexport A='2' # last\nTAG=old\nFILE=$A.env\nLOOP=$LOOP\nSTAGE=${STAGE:-prod}".into(),
     };
     let result = |text| scope.interpolate(text);
+    assert_eq!(result("$STAGE.env").unwrap(), "prod.env");
     assert_eq!(
         result("${B:-${A}.env} ${A:+x}${B:+y} $FILE $TAG").unwrap(),
         "2.env x 2.env $v1"
@@ -244,4 +245,35 @@ fn external_volumes_are_recognised_in_every_spelling() {
             "{volumes}"
         );
     }
+}
+
+#[test]
+fn image_variables_are_found_through_env_files_and_extends() {
+    let root = tempfile::tempdir().unwrap();
+    write(
+        root.path(),
+        &[
+            ("sidecar.yaml", &format!("{HOSTS}environment: [TAG, KEY]")),
+            (
+                "compose.yaml",
+                "services: {web: {image: $IMAGE, environment: [KEY]}, worker: {extends: web}}",
+            ),
+            (".env", "IMAGE=shop:${TAG}"),
+        ],
+    );
+    let found = open(root.path()).references.image_variables;
+    assert_eq!(format!("{found:?}"), r#"{"TAG": {"web", "worker"}}"#);
+}
+
+#[test]
+fn forwarded_project_name_is_rejected_with_the_key_that_replaces_it() {
+    let settings = Settings::parse(
+        "sidecar.yaml",
+        &format!("{HOSTS}environment: [COMPOSE_PROJECT_NAME]"),
+    );
+    assert!(
+        settings.errors[0]
+            .to_string()
+            .contains("set `name:` in sidecar.yaml")
+    );
 }

@@ -1,6 +1,6 @@
 //! Compose's variables, as far as they decide the name of a project and the paths of its files. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use compose::files::names::value_in;
 
@@ -61,12 +61,40 @@ impl Scope {
 
     /// The outer `None` stands for an unknown value, and the inner one for an unset variable.
     fn value(&self, name: &str, depth: usize) -> Option<Option<String>> {
-        match (self.forwarded.get(name), value_in(&self.env_files, name)) {
-            _ if depth > DEPTH_MAX => None,
-            (Some(value), _) => Some(Some(value.clone())),
-            (None, Some(value)) => self.expand(&value, depth).map(Some),
-            (None, None) => Some(None),
+        if depth > DEPTH_MAX {
+            return None;
         }
+        if let Some(value) = self.forwarded.get(name) {
+            return Some(Some(value.clone()));
+        }
+        let mut lines = Vec::from_iter(self.env_files.lines());
+        let Some(definition) = lines
+            .iter()
+            .rposition(|line| value_in(line, name).is_some())
+        else {
+            return Some(None);
+        };
+        // A definition such as `STAGE=${STAGE:-prod}` does not see itself.
+        let value = value_in(lines.remove(definition), name)?;
+        let rest = Self {
+            forwarded: self.forwarded.clone(),
+            env_files: lines.join("\n"),
+        };
+        rest.expand(&value, depth).map(Some)
+    }
+
+    /// The variables on which a text depends, directly or through the env files.
+    pub(super) fn dependencies(&self, text: &str) -> BTreeSet<String> {
+        let mut found = BTreeSet::new();
+        let mut open = vec![text.to_owned()];
+        while let Some(text) = open.pop() {
+            for name in names(&text) {
+                if found.insert(name.to_owned()) {
+                    open.extend(value_in(&self.env_files, name));
+                }
+            }
+        }
+        found
     }
 }
 

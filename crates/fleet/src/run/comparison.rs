@@ -272,7 +272,14 @@ pub(super) fn build_warnings(
         services.filter(|service| service.is_local && service.is_built && !options.deploy.no_build);
     let mut warnings = Vec::new();
     for name in BTreeSet::from_iter(built.map(|service| &service.name)) {
-        let unsent = some_of(checkout.unsent_for_build(name, manifest));
+        let mut unsent = BTreeSet::from_iter(checkout.unsent_for_build(name, manifest));
+        let dropped = hosts.iter().flat_map(|host| &host.report.dropped_includes);
+        unsent.extend(
+            dropped
+                .filter(|path| checkout.is_copied_by(name, path))
+                .cloned(),
+        );
+        let unsent = some_of(unsent);
         let what = format!("the build context of {name} lacks {unsent}, which Git does not track");
         warnings.extend((!unsent.is_empty()).then(|| Problem::warning(PART, what).fix(REMEDY)));
     }

@@ -1,9 +1,9 @@
 //! Sends the checkout to the hosts, and reports what that changes.
 
-use std::thread;
+use std::{io, path::Path, thread};
 
 use compose::files::{Manifest, at, content, git};
-use host::text::at_most;
+use host::text::{at_most, some_of};
 use problem::{Error, Problem};
 
 use super::hosts::Hosts;
@@ -86,6 +86,39 @@ pub(super) fn conflicts(host: &Host, checkout: &Checkout, options: &UpOptions) -
     errors
 }
 
+/// Refuses a checkout whose incomplete submodules would delete files on a host, or give it LFS
+/// pointers. A project that has always run without that content gets a warning.
+pub(super) fn incomplete_submodules(
+    hosts: &[Host],
+    checkout: &Checkout,
+    manifest: &Manifest,
+) -> io::Result<Option<Problem>> {
+    let gaps = checkout.gaps_in_submodules(manifest)?;
+    if gaps.is_empty() {
+        return Ok(None);
+    }
+    let is_harmful = |gap: &String| {
+        let mut deletions = hosts.iter().flat_map(|host| &host.report.deletions);
+        deletions.any(|path| Path::new(path).starts_with(gap))
+            || hosts.iter().all(|host| host.received.contains(gap))
+    };
+    let problem = Problem::failed(
+        PART,
+        format!("the content of {} cannot be uploaded", some_of(&gaps)),
+    )
+    .because("a submodule is incomplete, or an embedded repository is no submodule")
+    .fix(
+        "run `git submodule update --init --recursive`, or `git lfs pull` in the submodule; in \
+             sidecar.yaml, list an embedded repository under `include`, and what the hosts do not \
+             need under `exclude`",
+    );
+    Ok(Some(if gaps.iter().any(is_harmful) {
+        problem
+    } else {
+        problem.demoted()
+    }))
+}
+
 /// Prints the changes that no commit shows.
 pub(super) fn announce(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
     for host in &hosts.facts {
@@ -105,6 +138,11 @@ pub(super) fn announce(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) 
         print(
             "new or changed variables",
             &variables::changed(host, &manifest.environment),
+            usize::MAX,
+        );
+        print(
+            "stored variables that are reused",
+            &variables::reused(host, &manifest.environment, &checkout.references),
             usize::MAX,
         );
         print("files to delete", &host.report.deletions, DELETIONS_MAX);

@@ -1,6 +1,10 @@
 //! All that can be known before the first change. It fills only a scratch directory on each host.
 
-use compose::{options::Stage, rules::FailedCheck};
+use compose::{
+    files::{Manifest, git},
+    options::Stage,
+    rules::FailedCheck,
+};
 use problem::{Error, Problem};
 
 use super::{
@@ -12,8 +16,10 @@ use crate::{
     messages::{Request, Revision, compat},
     name,
     plan::{
-        Host, Joining, Move, RunStep, UpOptions, data, inputs::InputCopy, membership, placement,
-        schedule, variables,
+        Host, Joining, Move, RunStep, UpOptions, data,
+        inputs::InputCopy,
+        membership, placement, schedule, variables,
+        versions::{Run, Versions},
     },
     project::{Checkout, NameSource},
 };
@@ -23,6 +29,7 @@ pub(super) struct Checked {
     /// Of the sent files.
     pub(super) checksum: String,
     pub(super) transfers: Transfers,
+    pub(super) versions: Versions,
     /// The files that builds will lack.
     pub(super) build_warnings: Vec<Problem>,
 }
@@ -79,9 +86,12 @@ pub(super) fn all(
     files::send_to_all(hosts, checkout, &manifest);
     placement::choose(&mut hosts.facts, settings, options);
     request_reports(hosts, options, Revision::default());
+    let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
     problems.extend(placement::check_names(facts, settings, options));
     problems.extend(placement::compare_files(facts));
+    problems.extend(files::incomplete_submodules(facts, checkout, &manifest)?);
+    problems.extend(versions.mismatch.clone());
     problems.extend(variables::check(
         facts,
         &manifest.environment,
@@ -115,8 +125,32 @@ pub(super) fn all(
         checksum: manifest.checksum(),
         joining,
         transfers,
+        versions,
         build_warnings,
     })
+}
+
+/// Asks the hosts for their earlier deploys, and compares this run with them.
+fn compare_versions(
+    hosts: &mut Hosts,
+    checkout: &Checkout,
+    manifest: &Manifest,
+    options: &UpOptions,
+) -> Versions {
+    let image_variables = &checkout.references.image_variables;
+    hosts.ask_some(
+        &|host| host.description.revision >= Revision::V0_8,
+        &|_| Request::ImageHistory(image_variables.keys().cloned().collect()),
+        &mut |host, history| host.image_history = history,
+    );
+    let run = Run {
+        hosts: &hosts.facts,
+        options,
+        shell: &manifest.environment,
+        image_variables,
+        is_behind: &|commit| git::is_behind(&checkout.root, commit),
+    };
+    run.versions()
 }
 
 /// Checks again after a join: only now do the new members know the services and data of the cluster.

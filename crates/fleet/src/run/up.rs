@@ -5,7 +5,7 @@ use compose::{
     rules::verification::Scope,
 };
 use documents::deploys::ProjectRevision;
-use problem::{Code, Error};
+use problem::{Code, Error, Problem};
 
 use super::{
     hosts::{Hosts, with_host},
@@ -14,11 +14,12 @@ use super::{
     verify,
 };
 use crate::{
-    messages::Request,
+    messages::{Request, Revision},
     plan::{
         Joining, RunStep, UpOptions,
         moves::{image_warnings, redirections},
         rollback::FailedRun,
+        versions::Versions,
     },
     project::Checkout,
 };
@@ -29,6 +30,7 @@ pub struct RunPlan {
     pub revision: ProjectRevision,
     pub joining: Joining,
     pub steps: Vec<RunStep>,
+    pub versions: Versions,
 }
 
 /// Runs the preflight checks, and has the images built. It changes no container.
@@ -41,6 +43,7 @@ pub fn prepare(
         checksum,
         joining,
         transfers,
+        versions,
         build_warnings,
     } = preflight::all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
@@ -75,6 +78,7 @@ pub fn prepare(
         revision,
         joining,
         steps,
+        versions,
     })
 }
 
@@ -115,7 +119,10 @@ pub fn join(
 pub fn run(
     hosts: &mut Hosts,
     RunPlan {
-        revision, steps, ..
+        revision,
+        steps,
+        versions,
+        ..
     }: &RunPlan,
     options: &UpOptions,
 ) -> Result<(), Error> {
@@ -135,7 +142,27 @@ pub fn run(
     if options.services.is_empty() {
         finish(hosts, options)?;
     }
-    verify::require(hosts, Scope::All, options)
+    verify::require(hosts, Scope::All, options)?;
+    record_success(hosts, versions, options);
+    Ok(())
+}
+
+/// The deploy has succeeded, so a failure here is only a warning.
+fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
+    let request = || Request::RecordSuccess {
+        deploy: versions.this_deploy.clone(),
+        is_complete: options.services.is_empty() && options.skip.is_empty(),
+    };
+    let recent = (0..hosts.facts.len())
+        .filter(|host| hosts.facts[*host].description.revision >= Revision::V0_8);
+    let requests = Vec::from_iter(recent.map(|host| (host, request())));
+    if let Err(error) = together(hosts, &requests) {
+        (hosts.reporter.problems)(&[Problem::warning(
+            "variables",
+            "cannot record this deploy for a later rollback",
+        )
+        .because(error)]);
+    }
 }
 
 /// What has to work before a step that may give up old containers.

@@ -23,12 +23,14 @@ use problem::Error;
 
 use super::{
     description::PROJECTS,
+    history,
     machine::{Machine, Member},
     preflight::Prepared,
 };
 use crate::{
     messages::{
-        Description, HostFile, HostReport, Opening, Request, Service, Work, compat::StageRequest,
+        Description, HostFile, HostReport, ImageHistory, Opening, Request, Service, Work,
+        compat::StageRequest,
     },
     transport::{Frame, Inbox},
 };
@@ -48,6 +50,8 @@ pub(super) struct Deployment {
     goal: Option<DeployGoal>,
     /// Whether the agent has recorded that goal.
     pub(super) is_tracked: bool,
+    /// Whether the laptop has asked for the history, and so will report a success by itself.
+    is_history_requested: bool,
     rollout_mark: Option<UnixDatagram>,
     secrets: Vec<String>,
 }
@@ -94,6 +98,7 @@ impl Deployment {
             is_override_outdated: false,
             goal: None,
             is_tracked: false,
+            is_history_requested: false,
             rollout_mark: None,
             secrets: Vec::new(),
         })
@@ -123,12 +128,14 @@ impl Deployment {
         if self.services.is_empty() {
             report.conflicts = self.upload.judge(&report.mounts, &chosen, &running);
         }
+        self.upload.commit.clone_from(&request.commit);
         report.deletions = self.upload.deletions().collect();
+        report.dropped_includes = self.upload.dropped_includes();
         report
             .mounts
             .retain(|mount| chosen.contains(&&*mount.service));
         let sent = &self.upload.directory.record.manifest;
-        report.stored_variables = sent.environment.digests();
+        report.stored_variables = self.upload.directory.record.variables().digests();
         let sender = |path| sent.entry(path)?.sender.clone();
         report.own_files = self
             .upload
@@ -163,6 +170,15 @@ impl Deployment {
         self.goal = Some(goal);
         self.secrets = secrets;
         Ok(work)
+    }
+
+    pub(super) async fn image_history(
+        &mut self,
+        machine: &Machine<impl Member>,
+        variables: &[String],
+    ) -> ImageHistory {
+        self.is_history_requested = true;
+        history::of_images(machine, &mut self.upload, variables).await
     }
 
     /// Has the agent record the goal, once.
@@ -267,6 +283,9 @@ impl Deployment {
             self.release(machine, last, inbox).await?;
         }
         self.install()?.follow(Event::Success, None)?;
+        if !self.is_history_requested {
+            history::record_unasked(&self.upload)?;
+        }
         let (agent, project) = (&machine.agent, &machine.opening.project);
         if self.is_tracked {
             agent.note_deploy(project, DeployEvent::Finished).await;

@@ -13,6 +13,7 @@ mod deployment;
 mod description;
 mod digest;
 mod down;
+mod history;
 mod inputs;
 pub mod machine;
 pub mod preflight;
@@ -163,6 +164,13 @@ impl State {
             Request::Digest(mount) => {
                 return framed(digest::of(&path_of(&mount).await?, &deployment?.upload));
             }
+            Request::ImageHistory(names) => {
+                return Ok(Frame::of(&deployment?.image_history(machine, &names).await));
+            }
+            Request::RecordSuccess {
+                deploy,
+                is_complete,
+            } => history::record_success(&deployment?.upload, deploy, is_complete)?,
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
             Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),
             Request::Receive(mount) => {

@@ -33,6 +33,7 @@ pub(super) fn substitute(
     let mounts = project.mounts_in(directory);
     let viewed = std::mem::replace(project, Project::parse(&document).map_err(Error::msg)?);
     project.has_explicit_name = viewed.has_explicit_name;
+    project.confidential_values = viewed.confidential_values;
     for (service, viewed) in project
         .services
         .values_mut()

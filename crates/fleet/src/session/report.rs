@@ -50,6 +50,7 @@ fn service(plan: &Plan<'_>, name: &str, data: Data) -> Service {
             .container(name)
             .is_some_and(|container| container.is_running && container.is_unmanaged()),
         is_built: service.build.is_some(),
+        image: service.image.clone(),
         shares: others(project, name, |other| {
             has_same_files(other) || !project.shared(name, other).is_empty()
         }),

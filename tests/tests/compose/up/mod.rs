@@ -9,15 +9,19 @@ mod inputs;
 mod lifecycle;
 mod moves;
 mod order;
+mod pipeline;
 mod plain_compose;
+mod secrets;
 mod sequences;
 mod shop;
+mod ssh;
 mod versions;
 
 use blackbox::{Laptop, Release};
 
 use super::*;
 
+const COMMIT: &str = "git init -q; git add -A; git -c user.name=test -c user.email=test@example.org commit -qm change";
 const UP: &str = "sidecar up --watch 0s";
 const MOVE: &str = "sidecar up --move-data --watch 0s";
 

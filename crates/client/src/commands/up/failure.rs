@@ -3,46 +3,73 @@
 use std::{collections::BTreeSet, env, path::Path};
 
 use compose::files::git;
-use fleet::plan::Host;
+use fleet::plan::{
+    Host,
+    versions::{Rollback, downgrade_note},
+};
 use problem::{Error, Exit, shell_word};
 
 /// Adds the next command to the failure of a new version. Other errors have their own advice.
-pub(super) fn with_next_step(mut error: Error, hosts: &[Host], checkout: &Path) -> Error {
+pub(super) fn with_next_step(
+    mut error: Error,
+    hosts: &[Host],
+    rollback: &Rollback,
+    checkout: &Path,
+) -> Error {
     let problem = &mut error.problem;
     if error.exit == Exit::Unhealthy && problem.command.is_empty() {
         let separator = if problem.remedy.is_empty() { "" } else { "; " };
-        let old = old_commit(hosts);
+        let old = rollback.commit.as_deref().or_else(|| old_commit(hosts));
         let mut services = hosts.iter().flat_map(|host| &host.report.services);
         let has_older_jobs = services.any(|service| service.is_job)
             && old.is_some_and(|old| git::is_behind(checkout, old));
-        problem.remedy += &format!("{separator}{}", next_step(old, has_older_jobs));
-        problem.command = typed_command();
+        problem.remedy += &format!("{separator}{}", next_step(old, rollback, has_older_jobs));
+        problem.command = rollback.command.clone().unwrap_or_else(typed_command);
     }
     error
 }
 
 /// Skipping a new migration would run the new code on the old schema, so only a rollback is told about `--no-jobs`.
-fn next_step(old_commit: Option<&str>, has_older_jobs: bool) -> String {
-    let Some(old) = old_commit else {
-        return "fix the cause or check out a working version, and then run".to_owned();
-    };
-    if has_older_jobs {
-        return format!(
+fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool) -> String {
+    let note = downgrade_note(&rollback.stateful);
+    let repair = match old_commit {
+        Some(old) if has_older_jobs => format!(
             "this checkout is older than the deployed {old}, so add --no-jobs if a migration \
-             rejects the newer schema; otherwise fix the cause, and then run"
-        );
+             rejects the newer schema; otherwise fix the cause"
+        ),
+        _ => "fix the cause".to_owned(),
+    };
+    let version = old_commit.map_or_else(
+        || "a working version".to_owned(),
+        |old| format!("the previously deployed commit {old}"),
+    );
+    match old_commit {
+        // That command sets the old image, so it would not deploy a fix.
+        _ if rollback.command.is_some() => format!(
+            "{repair} and deploy again; or, to roll back{note}, check out {version}, and then run"
+        ),
+        Some(_) if has_older_jobs => format!("{repair}, and then run"),
+        Some(_) => format!("{repair}, or check out {version}{note}, and then run"),
+        None => format!("{repair} or check out {version}{note}, and then run"),
     }
-    format!("fix the cause, or check out the previously deployed commit {old}, and then run")
 }
 
-pub(super) fn interrupted(hosts: &[Host]) -> String {
-    let rollback =
-        old_commit(hosts).map(|commit| format!("; to roll back to {commit}, check it out first"));
-    format!(
-        "the deploy was interrupted; to finish it, run `{}`{}",
-        typed_command(),
-        rollback.unwrap_or_default()
-    )
+pub(super) fn interrupted(hosts: &[Host], rollback: &Rollback) -> String {
+    let text = format!(
+        "the deploy was interrupted; to finish it, run `{}`",
+        typed_command()
+    );
+    let Some(commit) = rollback.commit.as_deref().or_else(|| old_commit(hosts)) else {
+        return text;
+    };
+    let text = format!(
+        "{text}; to roll back to {commit}{}, check it out first",
+        downgrade_note(&rollback.stateful)
+    );
+    match &rollback.command {
+        Some(command) => format!("{text}, and run `{command}`"),
+        None => text,
+    }
 }
 
 /// The commit of the old containers, if they agree on one that differs from the new one.
@@ -72,7 +99,7 @@ mod tests {
     fn only_a_rollback_is_advised_to_skip_jobs() {
         for is_older in [false, true] {
             assert_eq!(
-                next_step(Some("1a2b3c4"), is_older).contains("--no-jobs"),
+                next_step(Some("1a2b3c4"), &Rollback::default(), is_older).contains("--no-jobs"),
                 is_older
             );
         }

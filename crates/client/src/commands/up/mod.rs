@@ -69,16 +69,22 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     // The exit code is that of the deploy, also if the reader of the output has gone.
     if let Err(error) = outcome {
         let _ = output.table(&report::revisions(&hosts.facts, project));
+        let rollback = schedule.versions.last_working.unwrap_or_default();
         if interruption.is_requested() {
-            signals::exit(&failure::interrupted(&hosts.facts));
+            signals::exit(&failure::interrupted(&hosts.facts, &rollback));
         }
-        return Err(failure::with_next_step(error, &hosts.facts, &checkout.root));
+        return Err(failure::with_next_step(
+            error,
+            &hosts.facts,
+            &rollback,
+            &checkout.root,
+        ));
     }
     let _ = output.table(&report::containers(&hosts.facts, project, &[]));
     output.lines([&report::summary(
         project,
         &hosts.facts,
-        !schedule.steps.is_empty(),
+        &schedule,
         options,
         began.elapsed(),
     )])?;

@@ -11,7 +11,7 @@ use fleet::{
     run::hosts::{Hosts, Reporter},
     transport::ssh,
 };
-use problem::Error;
+use problem::{Error, shell_word};
 
 use super::report::print_problems;
 use crate::commands::{release_options::ReleaseOptions, workstation::project_file};
@@ -97,12 +97,28 @@ impl Target {
 }
 
 impl Options {
+    /// The command for another version of the same services. It repeats no flag that overrides a check.
+    fn command(&self) -> String {
+        let mut args = vec!["sidecar".to_owned(), "up".to_owned()];
+        if let Some(file) = &self.target.config {
+            args.extend(["--config".to_owned(), file.display().to_string()]);
+        }
+        let release = self.release.typed();
+        args.extend(release.no_build.then(|| "--no-build".to_owned()));
+        args.extend(release.no_jobs.then(|| "--no-jobs".to_owned()));
+        if !self.target.skip.is_empty() {
+            args.extend(["--skip".to_owned(), self.target.skip.join(",")]);
+        }
+        Vec::from_iter(args.iter().chain(&self.services).map(|arg| shell_word(arg))).join(" ")
+    }
+
     pub(super) fn for_checkout(&self, checkout: &Checkout) -> UpOptions {
         UpOptions {
             services: self.services.clone(),
             skip: self.target.skip.clone(),
             replace_secrets: self.replace_secrets,
             commit: git::commit(&checkout.root),
+            command: self.command(),
             deploy: DeployOptions {
                 force: self.force,
                 move_data: self.move_data,

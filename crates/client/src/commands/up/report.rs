@@ -224,7 +224,7 @@ fn container_table(hosts: &[Host], project: &str, names: &[String], columns: &[&
 pub(super) fn summary(
     project: &str,
     hosts: &[Host],
-    has_changes: bool,
+    plan: &RunPlan,
     options: &UpOptions,
     time: Duration,
 ) -> String {
@@ -234,6 +234,7 @@ pub(super) fn summary(
         format!("{project} ({})", options.services.join(", "))
     };
     let hosts = counted(hosts.len(), "host");
+    let has_changes = !plan.steps.is_empty();
     let text = if has_changes {
         format!(
             "Deployed {subject} on {hosts} in {:.1} s.",
@@ -242,7 +243,15 @@ pub(super) fn summary(
     } else {
         format!("{subject} is up to date on {hosts}.")
     };
-    with_skipped(text, &options.skip)
+    let text = with_skipped(text, &options.skip);
+    match &plan.versions.mismatch {
+        Some(warning) => printable_message(&format!(
+            "{text} But {}; {}",
+            warning.what,
+            warning.advice()
+        )),
+        None => text,
+    }
 }
 
 /// Completes the last line of a command.

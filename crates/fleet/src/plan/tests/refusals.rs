@@ -287,17 +287,19 @@ fn shell_variables() -> String {
     let hosts = shop(|hosts| {
         let report = &mut hosts[0].report;
         report.stored_variables = [("TAG".into(), 1), ("TOKEN".into(), 1)].into();
-        report.unset_variables = ["PORT".into(), "x7f".into()].into();
+        report.unset_variables = ["PORT".into(), "XYZ".into()].into();
     });
     let shell = [
         ("REGION", None),
         ("TAG", None),
         ("TOKEN", Some(String::new())),
     ];
+    let mut references = References::default();
+    references.used_variables.insert("PORT".into());
     let shell = Environment(shell.map(|(name, value)| (name.to_owned(), value)).into());
     section(
         "Variables: unset or empty",
-        variables::check(&hosts, &shell, &References::default()),
+        variables::check(&hosts, &shell, &references),
     )
 }
 

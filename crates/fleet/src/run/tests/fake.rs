@@ -18,8 +18,8 @@ use problem::Error;
 
 use crate::{
     messages::{
-        Container, DataMount, Description, Extent, HostReport, Request, Revision, Service,
-        Teardown, Work,
+        Container, DataMount, Description, Extent, HostReport, ImageHistory, Request, Revision,
+        Service, Teardown, Work,
     },
     transport::{
         Frame, Session,
@@ -196,7 +196,8 @@ impl World {
                 self.worked_at_last_check[index] = host.works();
                 return vec![Frame::of(&host.compare(HOSTS[index], true))];
             }
-            Request::RequireRoot | Request::RemoveProbe => {}
+            Request::ImageHistory(_) => return vec![Frame::of(&ImageHistory::default())],
+            Request::RequireRoot | Request::RemoveProbe | Request::RecordSuccess { .. } => {}
             other => return vec![self.take_down(index, other)],
         }
         vec![Frame::of(&())]

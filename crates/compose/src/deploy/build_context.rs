@@ -1,0 +1,147 @@
+//! Keeps the stored variables out of the images that `sidecar deploy` builds in a directory of
+//! `sidecar up`. There, `COPY .` would take `.sidecar-up` along.
+//!
+//! The user's `.dockerignore` stays as it is. Each affected build gets a temporary copy of its
+//! Dockerfile instead, with a `.dockerignore` of its own, which BuildKit prefers.
+
+use std::{
+    env, fs, io,
+    path::{Path, PathBuf},
+};
+
+use problem::Problem;
+use serde_json::{Value, json};
+
+use super::engine::DockerEngine;
+use crate::{
+    files::{Directory, OWN_DIRECTORY, Scratch, at, below},
+    programs::files::draft_name,
+    project::{
+        Project,
+        contents::resolved,
+        sections::{Build, Copied, unescaped},
+    },
+};
+
+/// The temporary files for the builds of one command.
+pub(super) struct PrivateBuilds {
+    /// A Compose file that selects the copied Dockerfiles.
+    pub(super) file: PathBuf,
+    pub(super) warning: Option<Problem>,
+    _scratch: Scratch,
+}
+
+/// Returns `None` if no build can see a stored variable.
+pub(super) fn prepare(
+    engine: &DockerEngine,
+    project: &Project,
+    services: &[&str],
+) -> io::Result<Option<PrivateBuilds>> {
+    let Some(root) = engine.sent_to.as_deref().map(resolved) else {
+        return Ok(None);
+    };
+    let has_root = |context: &str| {
+        context.starts_with('/') && root.starts_with(resolved(unescaped(context).as_ref()))
+    };
+    let has_root_as_additional = |build: &Build| {
+        build
+            .additional_contexts
+            .values()
+            .filter_map(Value::as_str)
+            .any(has_root)
+    };
+    let mut builds = Vec::from_iter(
+        services
+            .iter()
+            .filter_map(|name| Some((*name, project.services[*name].build.as_ref()?))),
+    );
+    let is_unprotected = env::var("DOCKER_BUILDKIT").is_ok_and(|value| value == "0")
+        || builds
+            .iter()
+            .any(|(_, build)| has_root_as_additional(build));
+    builds.retain(|(_, build)| {
+        build.context.as_deref().is_some_and(has_root) || has_root_as_additional(build)
+    });
+    if builds.is_empty() || Directory::open(&root)?.record.variables().is_empty() {
+        return Ok(None);
+    }
+
+    let scratch = Scratch::create(root.join(OWN_DIRECTORY).join("build"))?;
+    let mut entries = Vec::new();
+    for (name, build) in builds
+        .iter()
+        .filter(|(_, build)| build.context.as_deref().is_some_and(has_root))
+    {
+        let settings = copy_dockerfile(
+            build,
+            &scratch.path.join(format!("{name}.Dockerfile")),
+            &engine.override_file,
+        )?;
+        entries.push(format!("{name:?}: {{build: !override {settings}}}"));
+    }
+    let file = scratch.path.join("compose.yaml");
+    fs::write(&file, format!("services: {{{}}}", entries.join(", "))).map_err(at(&file))?;
+    let is_ignored = fs::read_to_string(root.join(".dockerignore"))
+        .is_ok_and(|text| text.contains(OWN_DIRECTORY));
+    let warning = (is_unprotected && !is_ignored).then(|| {
+        Problem::warning(
+            "variables",
+            "the build can copy the stored variables into the image",
+        )
+        .because(
+            "the legacy builder and `additional_contexts` read only the project's .dockerignore",
+        )
+        .fix(format!("add {OWN_DIRECTORY} to it"))
+    });
+    Ok(Some(PrivateBuilds {
+        file,
+        warning,
+        _scratch: scratch,
+    }))
+}
+
+/// Writes the Dockerfile and its ignore file, and returns the build's settings with them.
+fn copy_dockerfile(build: &Copied<Build>, copy: &Path, override_file: &Path) -> io::Result<Value> {
+    let context = resolved(unescaped(build.context.as_deref().unwrap_or_default()).as_ref());
+    let mut original = context.join(unescaped(
+        build.dockerfile.as_deref().unwrap_or("Dockerfile"),
+    ));
+    // Docker also accepts the default name in lower case.
+    let lower_case = original.with_file_name("dockerfile");
+    if original.ends_with("Dockerfile") && !original.exists() && lower_case.exists() {
+        original = lower_case;
+    }
+    let mut settings = build.whole.as_object().cloned().unwrap_or_default();
+    let dockerfile = match settings.remove("dockerfile_inline") {
+        Some(Value::String(inline)) => unescaped(&inline).into_bytes(),
+        _ => fs::read(&original).map_err(at(&original))?,
+    };
+    fs::write(copy, dockerfile).map_err(at(copy))?;
+
+    let ignore_file =
+        |dockerfile: &Path| PathBuf::from(format!("{}.dockerignore", dockerfile.display()));
+    let mut patterns = match [ignore_file(&original), context.join(".dockerignore")]
+        .iter()
+        .find(|file| file.exists())
+    {
+        Some(file) => fs::read(file).map_err(at(file))?,
+        None => Vec::new(),
+    };
+    // Labels in the override file may have the values too.
+    let override_file =
+        below(&context, &resolved(&Path::new(".").join(override_file))).unwrap_or_default();
+    patterns.extend(
+        format!(
+            "\n**/{OWN_DIRECTORY}\n**/{}\n{override_file}\n",
+            draft_name("*")
+        )
+        .bytes(),
+    );
+    fs::write(ignore_file(copy), patterns).map_err(at(copy))?;
+
+    settings.insert(
+        "dockerfile".to_owned(),
+        json!(copy.display().to_string().replace('$', "$$")),
+    );
+    Ok(settings.into())
+}

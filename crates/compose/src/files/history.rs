@@ -1,0 +1,120 @@
+//! What a host remembers of earlier deploys, so that a user can return to one. Pure.
+//!
+//! sidecar never applies an older value by itself: that could downgrade a database, or bring back a
+//! revoked password. Hosts store these types and send them to laptops, so keys are only added.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::environment::Environment;
+
+/// Number of successful deploys that a host remembers.
+const DEPLOYS_MAX: usize = 50;
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct History {
+    /// The values of variables that the installed release does not list. Compose does not get them,
+    /// but a return to the previous release may need them.
+    pub(super) unlisted: Environment,
+    /// By variable: the commit that was deployed when it got its stored value.
+    pub commits: BTreeMap<String, String>,
+    /// The oldest first.
+    pub deploys: Vec<PastDeploy>,
+}
+
+/// A successful deploy.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct PastDeploy {
+    /// Orders the deploys of all hosts, some of which may have been skipped.
+    pub number: u64,
+    /// With `-dirty` if the checkout had changes.
+    pub commit: Option<String>,
+    /// The values of the forwarded variables in `image:` keys.
+    pub image_variables: BTreeMap<String, String>,
+    /// The images of the stateful services.
+    pub stateful_images: BTreeMap<String, String>,
+    /// Whether it reused an image variable of another commit, and so does not show this commit's values.
+    pub is_mismatched: bool,
+}
+
+impl History {
+    /// Returns all stored values, given the `listed` ones.
+    pub(super) fn values(&self, listed: &Environment) -> Environment {
+        let all = self.unlisted.values().chain(listed.values());
+        Environment(
+            all.map(|(name, value)| (name.clone(), Some(value.clone())))
+                .collect(),
+        )
+    }
+
+    /// Stores the values of a run in `listed` if their variables are among those, and here otherwise.
+    pub(super) fn store(
+        &mut self,
+        listed: &mut Environment,
+        new: &Environment,
+        commit: Option<&String>,
+    ) {
+        let old = self.values(listed);
+        for (name, value) in new
+            .values()
+            .filter(|(name, value)| old.get(name) != Some(value))
+        {
+            self.commits.remove(name);
+            self.commits
+                .extend(commit.map(|commit| (name.clone(), commit.clone())));
+            let place = if listed.0.contains_key(name) {
+                &mut *listed
+            } else {
+                &mut self.unlisted
+            };
+            place.0.insert(name.clone(), Some(value.clone()));
+        }
+    }
+
+    /// Keeps the values that the `next` release no longer lists.
+    pub(super) fn change_list(&mut self, listed: &Environment, next: &Environment) {
+        self.unlisted = self.values(listed);
+        self.unlisted.0.retain(|name, _| !next.0.contains_key(name));
+    }
+
+    pub fn forget_unlisted(&mut self) {
+        for name in std::mem::take(&mut self.unlisted).0.keys() {
+            self.commits.remove(name);
+        }
+    }
+
+    /// A repetition of the last deploy takes its place.
+    pub fn add(&mut self, deploy: PastDeploy) {
+        self.deploys.pop_if(|last| {
+            PastDeploy {
+                number: deploy.number,
+                ..last.clone()
+            } == deploy
+        });
+        self.deploys.push(deploy);
+        self.deploys
+            .drain(..self.deploys.len().saturating_sub(DEPLOYS_MAX));
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_different_deploys_push_out_the_oldest() {
+        let mut history = History::default();
+        for number in 0..120 {
+            history.add(PastDeploy {
+                number,
+                commit: Some((number / 2).to_string()),
+                ..PastDeploy::default()
+            });
+        }
+        assert_eq!(history.deploys.len(), DEPLOYS_MAX);
+        assert_eq!(history.deploys[0].commit.as_deref(), Some("10"));
+    }
+}

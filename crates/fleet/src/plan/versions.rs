@@ -1,0 +1,260 @@
+//! The commands that return to an earlier deploy.
+//!
+//! Hosts reuse the newest value of an unset variable. So if a variable selects an image, checking
+//! out an earlier commit does not roll that image back.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use compose::{
+    files::{Environment, history::PastDeploy},
+    rules::Data,
+};
+use documents::deploys::DIRTY;
+use host::text::some_of;
+use problem::{Problem, shell_word};
+
+use super::facts::{Host, UpOptions, services};
+use crate::messages::Service;
+
+/// Stands in a command for a value that no host has recorded.
+const UNKNOWN: &str = "…";
+
+/// How a run relates to earlier deploys.
+#[derive(Debug, Default)]
+pub struct Versions {
+    /// The warning that the run reuses images of another commit.
+    pub mismatch: Option<Problem>,
+    /// The way back if the run fails.
+    pub last_working: Option<Rollback>,
+    /// What the hosts record if it succeeds.
+    pub(crate) this_deploy: PastDeploy,
+}
+
+#[derive(Debug, Default)]
+pub struct Rollback {
+    /// `None` if the deploy had no commit, or uncommitted changes.
+    pub commit: Option<String>,
+    /// `None` if no variable selects an image, so that the commit alone decides.
+    pub command: Option<String>,
+    /// The stateful services whose images this run changes.
+    pub stateful: Vec<String>,
+}
+
+/// The facts from which [`Versions`] follow.
+pub(crate) struct Run<'a> {
+    pub(crate) hosts: &'a [Host],
+    pub(crate) options: &'a UpOptions,
+    pub(crate) shell: &'a Environment,
+    /// Each with the services whose image it selects.
+    pub(crate) image_variables: &'a BTreeMap<String, BTreeSet<String>>,
+    /// Whether the checkout is a proper ancestor of a commit.
+    pub(crate) is_behind: &'a dyn Fn(&str) -> bool,
+}
+
+impl<'a> Run<'a> {
+    pub(crate) fn versions(&self) -> Versions {
+        let last = self.deploys().max_by_key(|deploy| deploy.number);
+        let mismatch = self.mismatch();
+        // The services that the run leaves out keep what they had.
+        let mut this_deploy = match last {
+            Some(last) if !self.options.services.is_empty() => last.clone(),
+            _ => PastDeploy::default(),
+        };
+        this_deploy.number = last.map_or(0, |last| last.number + 1);
+        this_deploy.commit.clone_from(&self.options.commit);
+        this_deploy.is_mismatched = mismatch.is_some();
+        this_deploy.image_variables.extend(
+            self.values()
+                .map(|(name, value)| (name.clone(), value.clone())),
+        );
+        this_deploy.stateful_images.extend(
+            self.stateful()
+                .filter_map(|service| Some((service.name.clone(), service.image.clone()?))),
+        );
+        Versions {
+            mismatch,
+            last_working: self.rollback(last, &this_deploy),
+            this_deploy,
+        }
+    }
+
+    fn deploys(&self) -> impl Iterator<Item = &'a PastDeploy> {
+        self.hosts
+            .iter()
+            .flat_map(|host| &host.image_history.deploys)
+    }
+
+    /// The services that the run deploys.
+    fn services(&self) -> impl Iterator<Item = &'a Service> {
+        services(self.hosts).into_iter().filter(|service| {
+            self.options.includes(&service.name)
+                && self.hosts.iter().any(|host| host.will_run(&service.name))
+        })
+    }
+
+    fn stateful(&self) -> impl Iterator<Item = &'a Service> {
+        self.services().filter(|service| {
+            self.hosts
+                .iter()
+                .any(|host| host.data(&service.name) != Data::None)
+        })
+    }
+
+    fn uses(&self, service: &Service, variable: &str) -> bool {
+        self.image_variables[variable].contains(&service.name)
+    }
+
+    /// The image variables of the deployed services, with the values that they get in this run.
+    fn values(&self) -> impl Iterator<Item = (&'a String, &'a String)> {
+        let used = self
+            .image_variables
+            .keys()
+            .filter(|name| self.services().any(|service| self.uses(service, name)));
+        used.filter_map(|name| {
+            let stored = || {
+                self.hosts
+                    .iter()
+                    .find_map(|host| host.image_history.values.get(name))
+            };
+            Some((name, self.shell.get(name).or_else(stored)?))
+        })
+    }
+
+    fn mismatch(&self) -> Option<Problem> {
+        let mut wanted = BTreeMap::new();
+        let mut stale = Vec::new();
+        for (name, value) in self.values() {
+            if self.shell.get(name).is_some() {
+                wanted.insert(name, value.as_str());
+            } else if let Some(own) = self.value_of_this_commit(name).filter(|own| own != value) {
+                wanted.insert(name, own);
+                stale.push((name, value));
+            }
+        }
+        // A build uses the checked-out code, whatever the tag is.
+        let is_built = |service: &Service| {
+            !self.options.deploy.no_build
+                && self
+                    .services()
+                    .any(|builder| builder.is_built && builder.image == service.image)
+        };
+        let is_affected = |service: &&Service| {
+            !is_built(service) && stale.iter().any(|(name, _)| self.uses(service, name))
+        };
+        let affected = some_of(
+            self.services()
+                .filter(is_affected)
+                .map(|service| &service.name),
+        );
+        if affected.is_empty() {
+            return None;
+        }
+        let stateful = Vec::from_iter(
+            self.stateful()
+                .filter(is_affected)
+                .map(|service| service.name.clone()),
+        );
+        let stale = some_of(stale.iter().map(|(name, value)| format!("{name}={value}")));
+        let fill_in = if wanted.values().any(|value| *value == UNKNOWN) {
+            "fill in the value for this commit, and "
+        } else {
+            ""
+        };
+        let problem = Problem::warning(
+            "variables",
+            format!("the image of {affected} is not rolled back"),
+        )
+        .because(format!("the hosts reuse {stale} from another deploy"))
+        .fix(format!(
+            "to roll it back{}, {fill_in}run",
+            downgrade_note(&stateful)
+        ));
+        Some(problem.run(self.command(wanted)))
+    }
+
+    /// The value with which this commit was last deployed, or [`UNKNOWN`] if only a later commit has one.
+    fn value_of_this_commit(&self, variable: &str) -> Option<&'a str> {
+        let commit = hash(self.options.commit.as_ref()?);
+        let own = self.deploys().filter(|deploy| {
+            !deploy.is_mismatched && deploy.commit.as_deref().map(hash) == Some(commit)
+        });
+        let latest = own.max_by_key(|deploy| deploy.number);
+        if let Some(value) = latest.and_then(|deploy| deploy.image_variables.get(variable)) {
+            return Some(value);
+        }
+        // A host that was added later has got the same value with a later commit.
+        let sources = BTreeSet::from_iter(
+            self.hosts
+                .iter()
+                .filter_map(|host| host.image_history.commits.get(variable)),
+        );
+        (!sources.is_empty() && sources.iter().all(|source| (self.is_behind)(hash(source))))
+            .then_some(UNKNOWN)
+    }
+
+    /// Returns `None` if the last deploy is the same as this one, or if there was none.
+    fn rollback(&self, last: Option<&PastDeploy>, this: &PastDeploy) -> Option<Rollback> {
+        let is_first_deploy = self
+            .hosts
+            .iter()
+            .all(|host| host.description.services.is_empty());
+        let unrecorded = PastDeploy::default();
+        let last = match last {
+            None if is_first_deploy => return None,
+            None => &unrecorded,
+            Some(last)
+                if last.commit == this.commit && last.image_variables == this.image_variables =>
+            {
+                return None;
+            }
+            Some(last) => last,
+        };
+        let earlier = |name| {
+            last.image_variables
+                .get(name)
+                .map_or(UNKNOWN, String::as_str)
+        };
+        let values = BTreeMap::from_iter(self.values().map(|(name, _)| (name, earlier(name))));
+        let is_changed = |service: &&Service| match last.stateful_images.get(&service.name) {
+            Some(image) => service.image.as_ref() != Some(image),
+            None => values
+                .iter()
+                .any(|(name, value)| *value == UNKNOWN && self.uses(service, name)),
+        };
+        Some(Rollback {
+            commit: last
+                .commit
+                .clone()
+                .filter(|commit| !commit.ends_with(DIRTY)),
+            stateful: self
+                .stateful()
+                .filter(is_changed)
+                .map(|service| service.name.clone())
+                .collect(),
+            command: (!values.is_empty()).then(|| self.command(values)),
+        })
+    }
+
+    fn command(&self, values: BTreeMap<&String, &str>) -> String {
+        let assignments = values.into_iter().map(|(name, value)| match value {
+            UNKNOWN => format!("{name}={UNKNOWN} "),
+            _ => format!("{name}={} ", shell_word(value)),
+        });
+        String::from_iter(assignments) + &self.options.command
+    }
+}
+
+/// A remark for the advice to roll back; empty without stateful services.
+pub fn downgrade_note(stateful: &[String]) -> String {
+    if stateful.is_empty() {
+        return String::new();
+    }
+    format!(
+        " (this may downgrade the stateful {}, so back up the data first)",
+        stateful.join(", ")
+    )
+}
+
+fn hash(commit: &str) -> &str {
+    commit.trim_end_matches(DIRTY)
+}

@@ -1,0 +1,80 @@
+//! This host's record of successful deploys, from which a laptop derives the command for a rollback.
+
+use std::io;
+
+use compose::files::{Directory, Upload, history::PastDeploy};
+
+use super::machine::{Machine, Member};
+use crate::messages::ImageHistory;
+
+pub(super) async fn of_images(
+    machine: &Machine<impl Member>,
+    upload: &mut Upload,
+    variables: &[String],
+) -> ImageHistory {
+    let stored = upload.directory.record.variables();
+    let history = &mut upload.directory.record.history;
+    let values = stored.values().filter(|(name, _)| variables.contains(name));
+    let mut images = ImageHistory {
+        deploys: history.deploys.clone(),
+        ..ImageHistory::default()
+    };
+    for (name, value) in values {
+        // Version 0.7.0 stored values without their commits. The agent knows that of its last deploy.
+        if !history.commits.contains_key(name) && history.deploys.is_empty() {
+            let statuses = machine
+                .agent
+                .compare(&machine.opening.project)
+                .await
+                .unwrap_or_default();
+            let commit = statuses
+                .into_iter()
+                .find_map(|status| status.revision.commit);
+            history
+                .commits
+                .extend(commit.map(|commit| (name.clone(), commit)));
+        }
+        images.values.insert(name.clone(), value.clone());
+    }
+    ImageHistory {
+        commits: history.commits.clone(),
+        ..images
+    }
+}
+
+/// Also stores the variables of a run that had nothing to do on this host, so that all hosts agree.
+pub(super) fn record_success(
+    upload: &Upload,
+    deploy: PastDeploy,
+    is_complete: bool,
+) -> io::Result<()> {
+    let mut directory = Directory::open(&upload.directory.root)?;
+    if directory.record.manifest.project.is_empty() {
+        return Ok(());
+    }
+    if directory.record.history.commits.is_empty() {
+        // Without an installation, the commits that `of_images` has found are not saved yet.
+        directory
+            .record
+            .history
+            .commits
+            .clone_from(&upload.directory.record.history.commits);
+    }
+    upload.store_variables(&mut directory.record);
+    directory.record.history.add(deploy);
+    if is_complete {
+        directory.record.history.forget_unlisted();
+    }
+    directory.save()
+}
+
+/// Records the deploy of a laptop before version 0.8.0, which names no image variables.
+pub(super) fn record_unasked(upload: &Upload) -> io::Result<()> {
+    let last = upload.directory.record.history.deploys.last();
+    let deploy = PastDeploy {
+        number: last.map_or(0, |last| last.number + 1),
+        commit: upload.commit.clone(),
+        ..PastDeploy::default()
+    };
+    record_success(upload, deploy, true)
+}

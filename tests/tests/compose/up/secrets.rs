@@ -1,0 +1,78 @@
+//! Secrets reach their containers, but no output and no image.
+
+use super::*;
+
+#[test]
+fn failed_release_prints_no_secret_and_forgets_none() {
+    on_hosts(|_, checkout, [one], _| {
+        one.use_stable_compose();
+        let release = |variable: &str, script: &str| {
+            checkout.write(
+                "sidecar.yaml",
+                &format!("{{hosts: {{one: [web]}}, environment: [{variable}]}}"),
+            );
+            checkout.write(
+                "compose.yaml",
+                &format!(
+                    "services:
+  web:
+    image: {IMAGE}
+    command: [/bin/busybox, sh, -c, '{script}']
+    stop_signal: SIGKILL
+    environment: [OLD, NEW]
+    secrets: [file, variable]
+    configs: [motd]
+secrets: {{file: {{file: ./key}}, variable: {{environment: SALT}}}}
+configs: {{motd: {{content: welcome}}}}"
+                ),
+            );
+        };
+        checkout.write("key", "hidden-line-1\nhidden-line-2\n");
+        checkout.write(".env", "SALT=hidden-salt");
+        release("OLD", "httpd -f");
+        checkout.types(&format!("OLD=hidden-old {UP}"));
+        release(
+            "NEW",
+            "echo old=$$OLD new=$$NEW; cat /run/secrets/* /motd; exit 1",
+        );
+        let failure = checkout
+            .attempts(&format!("NEW=hidden-new {UP}"))
+            .unwrap_err();
+        assert_says(&failure, &["old= new=***", "***welcome"]);
+        assert!(!failure.contains("hidden"), "{failure}");
+
+        release("OLD", "httpd -f");
+        checkout.types(UP);
+        assert_eq!(in_web(checkout, "echo $OLD $NEW"), "hidden-old");
+        one.attempts("grep -r hidden-new ../sidecar-projects")
+            .unwrap_err();
+    });
+}
+
+#[test]
+fn build_gets_no_stored_variable_and_prints_no_part_of_a_password() {
+    on_hosts(|_, checkout, [one], _| {
+        checkout.write(
+            "sidecar.yaml",
+            "{hosts: {one: [web]}, environment: [API_KEY]}",
+        );
+        checkout.write(
+            "compose.yaml",
+            "services: {web: {build: ., stop_signal: SIGKILL, environment: [API_KEY, PASSWORD]}}",
+        );
+        checkout.write("Dockerfile", &format!("FROM {IMAGE}\nCOPY . /app\n"));
+        checkout.write(".dockerignore", ".env");
+        checkout.write(".env", "PASSWORD=abc$XYZ");
+        let output = checkout.types(&format!("API_KEY=hunter22 {UP}"))
+            + &one.types("cd ../sidecar-projects/shop; touch hotfix; sidecar deploy --watch 0s");
+        assert_says(
+            &output,
+            &["an env file refers to a variable that is not set"],
+        );
+        assert!(!output.contains("XYZ"), "{output}");
+        assert_eq!(
+            in_web(checkout, "echo $API_KEY $(ls -A /app)"),
+            "hunter22 .dockerignore Dockerfile compose.yaml hotfix"
+        );
+    });
+}
