@@ -83,8 +83,16 @@ impl Sequences {
     /// # Panics
     /// When a lab fails.
     pub fn run(&self) -> Vec<String> {
+        self.run_plans(variable("SEQUENCES_STEPS"))
+    }
+
+    /// Like [`Self::run`], with only this many events in each lab.
+    pub fn sample(&self, steps: usize) -> Vec<String> {
+        self.run_plans(Some(steps))
+    }
+
+    fn run_plans(&self, sample: Option<usize>) -> Vec<String> {
         let seed = variable("SEQUENCES_SEED").unwrap_or(1);
-        let sample: Option<usize> = variable("SEQUENCES_STEPS");
         let start = Instant::now();
         let mut random = Random(seed);
         let mut missing = possible_pairs();

@@ -91,7 +91,7 @@ pub(super) fn prepare(
         .because(
             "the legacy builder and `additional_contexts` read only the project's .dockerignore",
         )
-        .fix(format!("add {OWN_DIRECTORY} to it"))
+        .fix(format!("add {OWN_DIRECTORY} and {} to it", draft_name("*")))
     });
     Ok(Some(PrivateBuilds {
         file,

@@ -159,8 +159,9 @@ impl Provider<'_> {
         // Compose ignores a failed pull of an image that it could build.
         for name in services {
             if image_id(self.engine, self.release, name).await.is_none() {
-                let what = format!("cannot pull the image of {name}, so nothing was changed");
-                return Err(program_error(&what, "see Compose's output above").fix(login_hint()));
+                let warning =
+                    Problem::warning("images", format!("cannot pull the image of {name}"));
+                self.console.warn([warning.fix(login_hint())]);
             }
         }
         let tags = stored_record(self.engine).await?.overwritten_tags;
@@ -269,7 +270,7 @@ fn login_hint() -> String {
         (false, Ok(user)) => format!("`docker login` as {user}"),
         (false, Err(_)) => "`docker login` without sudo".to_owned(),
     };
-    format!("if the registry is private, run {login} on the host")
+    format!("if the registry has denied access, run {login} on the host")
 }
 
 /// The services whose images are built.

@@ -36,21 +36,26 @@ fn git(directory: &Path) -> Command {
         for variable in REPOSITORY_VARIABLES {
             git.env_remove(variable);
         }
+    } else {
+        // Relative paths begin at this process's directory, and Git runs in another one.
+        for variable in REPOSITORY_VARIABLES {
+            if let Some(Ok(path)) = env::var_os(variable).map(std::path::absolute) {
+                git.env(variable, path);
+            }
+        }
     }
     git
 }
 
-/// Whether a directory belongs to the `.git` at or above it. A work tree that the user has named
-/// has nothing to do with a repository around that tree.
+/// Whether a directory belongs to the `.git` at or above it. In a work tree that the user has named,
+/// only submodules do.
 fn has_own_repository(directory: &Path) -> bool {
     let work_tree =
         env::var_os("GIT_WORK_TREE").and_then(|tree| Path::new(&tree).canonicalize().ok());
-    let boundary = work_tree
-        .filter(|tree| directory.starts_with(tree))
-        .unwrap_or_default();
-    directory
+    let mut candidates = directory
         .ancestors()
-        .any(|above| above.starts_with(&boundary) && above.join(".git").exists())
+        .take_while(|above| Some(*above) != work_tree.as_deref());
+    candidates.any(|above| above.join(".git").exists())
 }
 
 /// Returns Git's output, unless it fails. A repository's settings can name programs, so root runs Git as the owner of the

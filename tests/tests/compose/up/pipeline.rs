@@ -187,3 +187,15 @@ fn clone_without_a_nested_submodule_deletes_nothing() {
         );
     });
 }
+
+#[test]
+fn hook_deploys_the_repository_that_it_names_for_its_work_tree() {
+    on_hosts(|_, checkout, [_], _| {
+        write_web(checkout, "volumes: ['.:/app:ro']", "");
+        checkout.types(&format!(
+            "{COMMIT}; git clone -q . ../live; touch added; {COMMIT}
+            cd ../live; export GIT_DIR=../shop/.git GIT_WORK_TREE=.; git checkout -qf; {UP}
+            sidecar exec web /bin/busybox test -e /app/added </dev/null"
+        ));
+    });
+}

@@ -24,3 +24,8 @@ fn write_that_version_0_7_0_deletes_is_found() {
         ],
     );
 }
+
+#[test]
+fn sample_of_the_sequences_has_no_finding() {
+    assert_eq!(Sequences::new(&sidecar(), None).sample(8), [""; 0]);
+}
