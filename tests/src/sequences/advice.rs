@@ -7,6 +7,7 @@
 pub(super) enum Fix {
     RunAgain,
     AddMoveData,
+    RecreateProxy,
     /// Sets the variables in the shell.
     ExportVariables,
     /// Lists the second host with no services.
@@ -75,6 +76,10 @@ const PHRASES: &[(&str, Option<Fix>)] = &[
     (
         "if you no longer need it, run this on the host",
         Some(Fix::RemoveVolume),
+    ),
+    (
+        "deploy again with --recreate proxy",
+        Some(Fix::RecreateProxy),
     ),
     ("fix the cause", Some(Fix::RepairCode)),
     (

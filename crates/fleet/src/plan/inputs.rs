@@ -2,7 +2,7 @@
 //!
 //! The data rule covers the mounts in which services store data. This module covers all others.
 
-use compose::rules::FailedCheck;
+use compose::rules::{Data, FailedCheck};
 use problem::{Error, Problem};
 
 use super::{
@@ -74,6 +74,9 @@ pub(super) fn plan(
             match carrier {
                 Some(planned) if planned.to == to => {
                     planned.readers.push(name.clone());
+                    if options.deploy.move_data && !planned.services.contains(name) {
+                        failed.extend(replaced_under_reader(host, new).map(Into::into));
+                    }
                     continue;
                 }
                 Some(planned) if planned.from == to => {
@@ -84,9 +87,12 @@ pub(super) fn plan(
             let Some((from, old)) = origin(hosts, to, new) else {
                 continue;
             };
+            // A service with `data: false` brings no files to this host, so the reader still needs a copy.
+            let is_disposable =
+                |writer: &str| host.will_run(writer) && host.data(writer) == Data::None;
             let writer = writers
                 .into_iter()
-                .filter(|writer| writer != name)
+                .filter(|writer| writer != name && !is_disposable(writer))
                 .max_by_key(|writer| host.will_run(writer));
             let pair = Pair {
                 hosts,
@@ -119,6 +125,26 @@ pub(super) fn plan(
         }
     }
     copies
+}
+
+/// A running container keeps the directory that it mounted, even after a move has replaced it.
+fn replaced_under_reader(host: &Host, input: &Input) -> Option<Problem> {
+    let name = &input.mount.service;
+    let is_running = host
+        .description
+        .containers
+        .iter()
+        .any(|container| container.service == *name && container.is_running);
+    (input.is_in_use && is_running).then(|| {
+        let what = format!(
+            "{name} already runs on {}, and sees the moved {} only in a new container",
+            host.destination,
+            input.title()
+        );
+        Problem::warning(PART, what).fix(format!(
+            "after the move, deploy again with --recreate {name}"
+        ))
+    })
 }
 
 /// Warns of a service that stays on its host, while the data that it reads moves away.

@@ -187,6 +187,7 @@ impl Sequence<'_, '_> {
         let (old, new) = (checkouts.deployed_layout, checkouts.layout);
         match fix {
             Fix::RunAgain => {}
+            Fix::RecreateProxy => drop(command.flags.insert("--recreate=proxy")),
             Fix::AddMoveData => {
                 command.flags.insert("--move-data");
                 if advice.line.contains("pass no service names") {

@@ -205,17 +205,18 @@ fn repeated_move_keeps_what_the_failed_container_wrote() {
     });
 }
 
+fn app_with_proxy() -> String {
+    format!(
+        "services:
+  web: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage:/storage']}}
+  proxy: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage/public:/files:ro']}}"
+    )
+}
+
 #[test]
 fn proxy_moves_with_the_directory_whose_subdirectory_it_serves() {
     on_hosts(|_, checkout, [_, _], _| {
-        checkout.write(
-            "compose.yaml",
-            &format!(
-                "services:
-  web: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage:/storage']}}
-  proxy: {{image: {IMAGE}, stop_signal: SIGKILL, volumes: ['./storage/public:/files:ro']}}"
-            ),
-        );
+        checkout.write("compose.yaml", &app_with_proxy());
         checkout.write("sidecar.yaml", "hosts: {one: [web, proxy]}");
         checkout.types(UP);
         in_web(checkout, "touch /storage/orders /storage/public/old");
@@ -230,6 +231,29 @@ fn proxy_moves_with_the_directory_whose_subdirectory_it_serves() {
         assert_eq!(
             checkout.types("sidecar exec proxy /bin/busybox ls /files </dev/null"),
             "new\nold"
+        );
+    });
+}
+
+#[test]
+fn proxy_that_already_runs_on_the_new_host_is_recreated_as_advised() {
+    on_hosts(|_, checkout, [_, _], _| {
+        checkout.write("compose.yaml", &app_with_proxy());
+        checkout.write("sidecar.yaml", "hosts: {one: [web], two: [proxy]}");
+        checkout.types(UP);
+        in_web(
+            checkout,
+            "mkdir /storage/public; touch /storage/public/photo",
+        );
+        checkout.write("sidecar.yaml", "hosts: {one: [], two: [web, proxy]}");
+        assert_says(
+            &checkout.types(MOVE),
+            &["deploy again with --recreate proxy"],
+        );
+        checkout.types(&format!("{UP} --recreate proxy"));
+        assert_eq!(
+            checkout.types("sidecar exec proxy /bin/busybox ls /files </dev/null"),
+            "photo"
         );
     });
 }

@@ -42,7 +42,13 @@ fn pipeline_of_the_manual_is_rolled_back_from_a_second_checkout() {
                 .text
                 .replace("deploy@web-01.example.org: [web, db]", "one: [web]"),
         );
-        checkout.write("compose.yaml", &format!("services: {{web: {{build: ., image: '{REPOSITORY}:$TAG', environment: [API_KEY], stop_signal: SIGKILL}}}}"));
+        checkout.write(
+            "compose.yaml",
+            &format!(
+                "services:
+  web: {{build: ., image: '{REPOSITORY}:$TAG', environment: [API_KEY], stop_signal: SIGKILL}}"
+            ),
+        );
         checkout.types("echo dist >.gitignore; mkdir dist; touch dist/app");
         let pipeline = |line: &str| {
             checkout.write(

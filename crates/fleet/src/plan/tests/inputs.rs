@@ -190,3 +190,13 @@ fn reader_apart_from_its_writer_is_told_to_join_it() {
         assert_eq!(check.is_warning(), is_warning);
     }
 }
+
+#[test]
+fn reader_of_disposable_data_still_needs_its_files() {
+    let mut hosts = with_reader(1, 1);
+    for host in &mut hosts[..2] {
+        host.report.services[0].data = Data::None;
+    }
+    assert!(!data_plan(&hosts, false).failed_checks[0].is_warning());
+    assert_eq!(data_plan(&hosts, true).copies.len(), 1);
+}
