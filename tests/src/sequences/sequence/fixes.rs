@@ -204,7 +204,12 @@ impl Sequence<'_, '_> {
                 command.flags.remove("--move-data");
                 command.flags.insert("--force");
             }
-            Fix::NameAnonymousVolume => checkouts.layout.has_named_journal = true,
+            Fix::NameAnonymousVolume => {
+                checkouts.layout.has_named_journal = true;
+                if advice.line.contains("and then add --move-data") {
+                    self.apply(Fix::AddMoveData, advice, command);
+                }
+            }
             Fix::BackUpOldCopy => {
                 let line = advice.command("ssh ").unwrap_or_default();
                 let outcome = self.hosts.laptop().attempts(line);
