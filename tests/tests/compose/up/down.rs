@@ -117,8 +117,9 @@ fn volume_that_either_file_calls_external_is_kept() {
     const EXTERNAL: &str = "rows: {external: true, name: shop_rows}, cache: {}";
     const OWN: &str = "rows: {}, cache: {}";
     on_hosts(|_, checkout, [one], _| {
-        let deletions =
-            || checkout.types("sidecar down --volumes --dry-run | grep -o 'delete the volume.*'");
+        let deletions = || {
+            checkout.types("sidecar down --volumes --dry-run 2>&1 | grep -o 'delete the volume.*'")
+        };
         write_web(checkout, "volumes: ['rows:/rows', 'cache:/cache']", OWN);
         checkout.types(UP);
         write_web(checkout, "volumes: ['cache:/cache']", EXTERNAL);
