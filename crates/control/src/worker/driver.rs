@@ -24,7 +24,7 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 use tracing::{info, warn};
 
 use super::{
-    OWN_EXECUTABLE, Settings, build,
+    OWN_EXECUTABLE, Settings, THREADS_VARIABLE, build,
     calls::{RemoteCounters, Replies, unresponsive},
     gossip_port,
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
@@ -445,8 +445,9 @@ async fn start_worker(
         command.arg("--with-parent");
     }
     let mut child = command
-        // The worker needs none of the agent's variables, which may contain secrets.
+        // The worker needs no other of the agent's variables, which may contain secrets.
         .env_clear()
+        .envs(std::env::var_os(THREADS_VARIABLE).map(|value| (THREADS_VARIABLE, value)))
         .current_dir("/")
         .stdin(Stdio::from(stdin))
         .stdout(Stdio::null())

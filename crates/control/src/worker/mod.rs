@@ -46,6 +46,8 @@ use proxy::builtin::Options;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";
+/// Tokio's variable for the number of threads. `SIDECAR_PROXY_THREADS` overrides it.
+const THREADS_VARIABLE: &str = "TOKIO_WORKER_THREADS";
 
 /// Settings of a worker, fixed at its start.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

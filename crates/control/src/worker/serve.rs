@@ -28,7 +28,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{Level, info, warn};
 
 use super::{
-    Settings,
+    Settings, THREADS_VARIABLE,
     driver::worker_hello,
     exclusions, gossip_port, handover,
     logs::Logs,
@@ -106,7 +106,9 @@ pub fn run(
 
 /// A single thread needs no work-stealing scheduler, which costs about a tenth of the instructions of a small request.
 fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
-    let threads = threads.or_else(|| thread::available_parallelism().ok());
+    let threads = threads
+        .or_else(|| std::env::var(THREADS_VARIABLE).ok()?.parse().ok())
+        .or_else(|| thread::available_parallelism().ok());
     match threads.map_or(1, NonZeroUsize::get) {
         1 => Builder::new_current_thread().enable_all().build(),
         count => Builder::new_multi_thread()

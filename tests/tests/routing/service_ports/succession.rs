@@ -104,6 +104,20 @@ fn replaced_proxy_keeps_idle_clients_only_while_its_routes_are_right() {
     assert_eq!(ping(&connection), Ok(()));
 }
 
+#[test]
+fn variable_of_tokio_sets_the_threads_of_the_proxy() {
+    let lab = Lab::new(&["one"]);
+    let agent = AgentBuilder::new(&lab, 0)
+        .env("TOKIO_WORKER_THREADS", "40")
+        .start();
+    wait_ready(&agent);
+    wait("the proxy has its threads", || {
+        let count = |pid| std::fs::read_dir(format!("/proc/{pid}/task")).map_or(0, Iterator::count);
+        let threads = Vec::from_iter(workers(lab.host(0)).into_iter().map(count));
+        ensure(matches!(threads[..], [40..50]), format!("{threads:?}"))
+    });
+}
+
 /// Returns whether a socket of the proxy's control address is in this state and has data in this column of `ss`.
 fn has_queue(host: &Host, state: &str, column: usize) -> Check {
     let sockets = host.output(&["ss", "-Hxa", "src", "@sidecar-proxy-7946"]);
