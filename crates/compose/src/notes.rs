@@ -123,7 +123,7 @@ pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
         .iter()
         .filter_map(|name| note_on_mode(plan, name));
     let notes = modes
-        .chain(notes_on_new_labels(plan))
+        .chain(notes_on_new_settings(plan))
         .chain(note_on_outdated_stand_ins(plan))
         .map(Note::Info)
         .chain(notes_on_homes(plan))
@@ -135,7 +135,7 @@ pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
 
 /// The notes that still hold when `sidecar up` has deployed to all hosts.
 pub fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
-    let mut notes = notes_on_new_labels(plan);
+    let mut notes = notes_on_new_settings(plan);
     notes.extend(note_on_outdated_stand_ins(plan));
     let empty_homes = plan
         .local
@@ -157,14 +157,17 @@ pub fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
     notes.into_iter().map(warning).collect()
 }
 
-/// The effects of the labels that begin to apply on this host.
-fn notes_on_new_labels(plan: &Plan<'_>) -> Vec<String> {
+/// The effects of the labels and variables that begin to apply on this host.
+fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {
         if gets_ingress(plan, name) {
             notes.extend(note_on_ingress(plan, name));
         }
         notes.extend(note_on_direct(plan, name));
+        if plan.lasting(name).is_none() {
+            notes.extend(differences::trusted_proxy(plan, name));
+        }
     }
     notes
 }

@@ -18,6 +18,15 @@ const CLUSTER_WORDS: [&str; 11] = [
     "cluster", "join", "master", "node", "peer", "quorum", "replica", "routes", "seed", "sentinel",
     "slave",
 ];
+/// Parts of the names of variables that list the proxies whose `X-Forwarded-For` an application believes.
+const TRUSTED_PROXY_WORDS: [[&str; 2]; 6] = [
+    ["TRUST", "PROX"],
+    ["KNOWN", "PROX"],
+    ["INTERNAL", "PROX"],
+    ["FORWARDED", "ALLOW"],
+    ["REAL_IP", "FROM"],
+    ["PROXY", "WHITELIST"],
+];
 /// The way to do without stand-ins.
 const DIRECT: &str = "run it on the same host as its clients, with the label SidecarDirect=true";
 
@@ -29,6 +38,37 @@ pub fn notes(plan: &Plan<'_>) -> Vec<String> {
         notes.extend(host_network(plan, name));
     }
     notes
+}
+
+/// An application looks up the name of its proxy, and compares the result with the address of each client.
+pub fn trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
+    let project = plan.project;
+    for (variable, value) in &project.services[name].environment {
+        let upper_case = variable.to_uppercase();
+        let is_trust_list = TRUSTED_PROXY_WORDS
+            .iter()
+            .any(|words| words.iter().all(|word| upper_case.contains(word)));
+        if !is_trust_list {
+            continue;
+        }
+        let value = value.as_str().unwrap_or_default();
+        let words = Vec::from_iter(value.split(|char| !is_in_host_name(char)));
+        for proxy in project.callees(name) {
+            let is_trusted = project
+                .host_names(proxy)
+                .iter()
+                .any(|host| words.contains(host));
+            if is_trusted && !(plan.is_called_directly(name) && plan.is_called_directly(proxy)) {
+                return Some(format!(
+                    "{name} trusts {proxy} by name in {variable}, but connections through sidecar \
+                     come from another address, so {name} will not see the visitors' addresses. \
+                     Run both on one host, and {}.",
+                    plan.advice().direct_setting()
+                ));
+            }
+        }
+    }
+    None
 }
 
 /// An allow list may be in any file, but it needs callers with fixed addresses.

@@ -114,6 +114,14 @@ impl Advice {
         )
     }
 
+    /// The setting that lets containers call each of several services without a stand-in.
+    pub fn direct_setting(self) -> &'static str {
+        self.choose(
+            "give each the label SidecarDirect=true",
+            "set `direct: true` for each under `services` in sidecar.yaml",
+        )
+    }
+
     /// The setting that proxies a service as HTTP.
     pub fn http_setting(self, service: &str) -> String {
         self.choose(
