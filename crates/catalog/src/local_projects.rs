@@ -17,8 +17,6 @@ pub struct LocalProjects {
     pub absent_stand_ins: BTreeSet<String>,
     /// Services with the label `SidecarDirect` and a running caller, each with the short IDs of its running containers.
     pub direct: BTreeMap<String, Vec<String>>,
-    /// Services whose container has exited with 0 by itself, and has not started since.
-    pub finished: BTreeSet<String>,
 }
 
 /// A container that this host's choice does not cover.

@@ -199,7 +199,8 @@ impl fmt::Display for Crash {
     }
 }
 
-fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
+/// Completes a sentence about a container that has exited.
+pub fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
     let reason = if is_out_of_memory {
         " (out of memory)"
     } else {

@@ -42,6 +42,8 @@ use crate::{
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Timeout for past events. An engine whose clock is behind would wait for future ones.
 const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
+/// The events that describe a run of a container. `died` is Podman's name for `die`.
+const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
 /// Maximum size of a listing. A container takes one to four kilobytes.
 const LISTING_BYTES_MAX: usize = 64 << 20;
 /// Maximum sizes of an event, and of the description of one container. Both hold the container's labels.
@@ -238,10 +240,21 @@ impl DockerClient {
         self.events_of(&filter.to_string(), None).await
     }
 
+    /// The events that a [`RunTracker`](types::RunTracker) needs, and removals, of containers with this label. `since` is as
+    /// for [`DockerClient::events`].
+    pub async fn runs_of_labelled(
+        &self,
+        label: &str,
+        since: Option<i64>,
+    ) -> Result<EventStream, EngineError> {
+        let actions = [&RUN_EVENTS[..], &["destroy", "remove"]].concat();
+        let filter = json!({ "type": ["container"], "event": actions, "label": [label] });
+        self.events_of(&filter.to_string(), since).await
+    }
+
     /// The last completed run of a container, from the engine's recent events.
     pub async fn last_run(&self, id: &str) -> LastRun {
-        let filter =
-            json!({ "type": ["container"], "event": ["start", "die", "died"], "container": [id] });
+        let filter = json!({ "type": ["container"], "event": RUN_EVENTS, "container": [id] });
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
         let path = format!(
             "/events?filters={}&since=1&until={}.{:09}",

@@ -32,7 +32,7 @@ pub use self::{
     image::Image,
     info::{EngineKind, Info},
     inspection::{EngineHealth, Inspected, PortBinding},
-    last_run::LastRun,
+    last_run::{LastRun, RunTracker},
     mount::{ContainerMount, is_anonymous_volume, is_for_logs_or_sockets, is_scratch_path},
     network::{Network, Pool},
     restart_policy::RestartPolicy,

@@ -89,6 +89,13 @@ words! {
         Pending = "pending",
         Passed = "passed",
     }
+    /// How a service ran on a host before a deploy.
+    Behaviour {
+        Absent = "absent",
+        Steady = "steady",
+        Recycling = "recycling",
+        Failing = "failing",
+    }
     /// The way in which the containers of a service differ from what should run.
     DifferenceKind {
         Outdated = "outdated",

@@ -1,19 +1,18 @@
 //! This host's last deploy of each project: the file, and the comparison with the engine.
 
 use std::{
-    collections::BTreeSet,
     sync::Arc,
     time::{Duration, SystemTime},
 };
 
 use discovery::docker::{
-    deployed::{self, DeployedContainer},
+    deployed::{self, DeployedContainer, History},
     images::{self, ServiceImage},
 };
 use docker::DockerClient;
 use documents::{
     Instance,
-    deploys::{DeployEvent, DeployRecord, ServiceStatus},
+    deploys::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus},
 };
 use host::{
     files::state_file::{Kind, StateDirectory, StateFile},
@@ -22,11 +21,11 @@ use host::{
 use routes::View;
 use serde::{Deserialize, Serialize};
 use tokio::{
-    sync::{Mutex, watch},
+    sync::{Mutex, Notify, watch},
     time::timeout,
 };
 
-use super::releases::Release;
+use super::{exits::Exits, releases::Release};
 use crate::explain::Engine;
 
 const FILE: StateFile = StateFile {
@@ -39,7 +38,7 @@ const FILE: StateFile = StateFile {
 /// Maximum number of projects. The oldest deploy is forgotten.
 const PROJECTS_MAX: usize = 128;
 /// Time for the engine while a member or a scrape waits.
-pub(crate) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the engine during a deploy, when it may be busy.
 pub(super) const DEPLOY_TIMEOUT: Duration = Duration::from_secs(10);
 
@@ -57,6 +56,9 @@ pub struct Deploys {
     engine: Option<Engine>,
     directory: StateDirectory,
     records: Mutex<Records>,
+    /// Signals each change of the records.
+    changed: Notify,
+    exits: Exits,
 }
 
 impl Deploys {
@@ -72,31 +74,39 @@ impl Deploys {
             engine,
             directory,
             records: Mutex::new(records.unwrap_or_default()),
+            changed: Notify::new(),
+            exits: Exits::default(),
         }
     }
 
-    /// Records the services that finish their work. After a reboot, the engine could not tell them from stopped ones.
+    /// Follows the exits of containers from the first deploy on, and records the services that finish their work. After a reboot,
+    /// the engine could not tell those from stopped ones.
     pub async fn follow_exits(&self) {
-        let (mut views_rx, mut known) = (self.views_rx.clone(), BTreeSet::new());
-        while views_rx.changed().await.is_ok() {
-            let finished = views_rx.borrow_and_update().host.projects.finished.clone();
-            for service in finished.difference(&known) {
-                let mut records = self.records.lock().await;
-                if records
-                    .deploys
-                    .iter_mut()
-                    .any(|record| record.note_finished(service))
-                {
-                    self.directory.save_json(FILE, &*records).await;
-                }
-            }
-            known = finished;
+        let Some(client) = self.client() else {
+            return;
+        };
+        if self.records.lock().await.deploys.is_empty() {
+            self.changed.notified().await;
+        }
+        let finished = |service| self.note_finished(service);
+        Box::pin(self.exits.follow(client, finished)).await;
+    }
+
+    async fn note_finished(&self, service: String) {
+        let mut records = self.records.lock().await;
+        let mut deploys = records.deploys.iter_mut();
+        if deploys.any(|record| record.note_finished(&service)) {
+            self.directory.save_json(FILE, &*records).await;
         }
     }
 
     /// Returns whether the result is on disk.
     pub(crate) async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
-        let containers = timeout(DEPLOY_TIMEOUT, self.containers(&[project]))
+        let history = match events.first() {
+            Some(DeployEvent::Began(_)) => History::Complete,
+            _ => History::LastMinute,
+        };
+        let containers = timeout(DEPLOY_TIMEOUT, self.containers(&[project], history))
             .await
             .ok()??;
         let mut records = self.records.lock().await;
@@ -114,19 +124,18 @@ impl Deploys {
         }
         records.deploys.insert(0, record);
         records.deploys.truncate(PROJECTS_MAX);
+        self.changed.notify_one();
         Some(self.directory.save_json(FILE, &*records).await)
     }
 
-    /// The members that took part in the last deploy of a project.
-    pub(super) async fn hosts(&self, project: &str) -> Vec<String> {
+    /// The hosts of one project, or of all.
+    pub(super) async fn project_hosts(&self, project: Option<&str>) -> Vec<ProjectHosts> {
         let records = self.records.lock().await;
-        let record = records
+        let wanted = records
             .deploys
             .iter()
-            .find(|record| record.project == project);
-        record
-            .map(|record| record.hosts.clone())
-            .unwrap_or_default()
+            .filter(|record| project.is_none_or(|name| name == record.project));
+        wanted.map(DeployRecord::project_hosts).collect()
     }
 
     /// Compares one project, or all, with its containers.
@@ -155,7 +164,7 @@ impl Deploys {
         let host = self.views_rx.borrow().catalog.hostname.clone();
         let mut projects = Vec::from_iter(records.iter().map(|record| &*record.project));
         let deploying = Vec::from_iter(projects.iter().copied().map(is_deploying));
-        let mut containers = self.containers(&projects).await?;
+        let mut containers = self.containers(&projects, History::LastMinute).await?;
         projects.retain(|name| {
             containers
                 .iter()
@@ -228,13 +237,23 @@ impl Deploys {
         ))
     }
 
-    async fn containers(&self, projects: &[&str]) -> Option<Vec<DeployedContainer>> {
+    async fn containers(
+        &self,
+        projects: &[&str],
+        history: History,
+    ) -> Option<Vec<DeployedContainer>> {
         let Some(client) = self.client() else {
             return Some(Vec::new());
         };
-        let mut containers = Box::pin(deployed::containers(&client, projects))
-            .await
-            .ok()?;
+        let remembered = |id: &str| self.exits.last_run(id);
+        let mut containers = Box::pin(deployed::containers(
+            &client,
+            projects,
+            history,
+            &remembered,
+        ))
+        .await
+        .ok()?;
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
         for record in own.iter().flat_map(|own| own.live()) {

@@ -19,6 +19,7 @@ const NAMED_MAX: usize = 8;
 pub(super) fn report<'a>(
     statuses: &[&'a ServiceStatus],
     is_reported: &dyn Fn(&str) -> bool,
+    is_dropped: &dyn Fn(&ServiceStatus) -> bool,
     document: &mut ClusterProblems,
 ) -> Vec<&'a str> {
     let mut projects = BTreeMap::<&str, Vec<&ServiceStatus>>::new();
@@ -41,21 +42,37 @@ pub(super) fn report<'a>(
                 .push(format!("{} is in progress", title(status)));
             in_transition.push(project);
         } else if let Some(status) = statuses.iter().find(|status| is_unfinished(status)) {
+            let mut unfinished = statuses.iter().filter(|status| is_unfinished(status));
+            let remedy = if unfinished.all(|status| is_dropped(status)) {
+                clear_host(status)
+            } else {
+                "deploy again, either with a fix or from the last working revision".to_owned()
+            };
             let problem = Problem::warning("release", format!("{} did not finish", title(status)))
                 .about(project)
                 .because(revisions(&statuses))
-                .fix("deploy again, either with a fix or from the last working revision");
+                .fix(remedy);
             document.problems.push(problem.into());
             in_transition.push(project);
         }
         let others = statuses.iter().filter(|status| !is_unfinished(status));
-        document.problems.extend(
-            others
-                .filter_map(|status| not_running(status, is_reported))
-                .map(Into::into),
-        );
+        for status in others {
+            if let Some(mut problem) = not_running(status, is_reported) {
+                if is_dropped(status) {
+                    problem = problem.fix(clear_host(status));
+                }
+                document.problems.push(problem.into());
+            }
+        }
     }
     in_transition
+}
+
+fn clear_host(ServiceStatus { host, project, .. }: &ServiceStatus) -> String {
+    format!(
+        "{project} no longer uses {host}; to clear that host, list it as `HOST: []` in \
+         sidecar.yaml for one `sidecar up` or `down`"
+    )
 }
 
 fn title(
@@ -102,26 +119,28 @@ fn revisions(statuses: &[&ServiceStatus]) -> String {
 }
 
 fn not_running(status: &ServiceStatus, is_reported: &dyn Fn(&str) -> bool) -> Option<Problem> {
-    let difference = status.lasting_difference()?;
+    let difference = status.reported_difference()?;
     if difference.container.as_deref().is_some_and(is_reported) {
         return None;
     }
     let ServiceStatus {
         qualified, host, ..
     } = status;
+    let read_log = format!(
+        "read its log with `docker logs {}` on {host}",
+        difference.container.as_deref().unwrap_or_default()
+    );
     let (what, remedy) = match difference.kind {
+        _ if status.difference.is_none() => (
+            format!("{qualified} keeps restarting on {host}"),
+            format!("{read_log}; if it is meant to exit, run the deploy again to clear this"),
+        ),
         DifferenceKind::Stopped => (
             format!("{qualified} should be running on {host}"),
             "deploy again to start it; with `restart: unless-stopped`, it also survives a reboot"
                 .to_owned(),
         ),
-        _ => (
-            format!("{qualified} is not healthy on {host}"),
-            format!(
-                "read its log with `docker logs {}` on {host}",
-                difference.container.as_deref().unwrap_or_default()
-            ),
-        ),
+        _ => (format!("{qualified} is not healthy on {host}"), read_log),
     };
     Some(
         Problem::warning("release", what)

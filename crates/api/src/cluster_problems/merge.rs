@@ -4,12 +4,8 @@ use catalog::Timestamp;
 use documents::deploys::ServiceStatus;
 use host::text::at_most;
 use problem::{Problem, Severity};
-use serde::{Deserialize, Serialize};
 
-use super::{
-    differences,
-    releases::{self, Release},
-};
+use super::{differences, dropped_hosts, host_report::HostReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};
 
 /// Maximum number of problems of one host, and of all hosts. Failures come first.
@@ -17,16 +13,6 @@ pub(super) const OF_HOST_MAX: usize = 32;
 const OF_CLUSTER_MAX: usize = 256;
 /// Maximum number of hosts in a sentence.
 const NAMED_MAX: usize = 4;
-
-/// The answer of one agent.
-#[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
-pub struct HostReport {
-    pub(super) problems: Vec<Problem>,
-    /// `None` if its engine has not answered.
-    pub(super) releases: Option<Vec<Release>>,
-    pub(super) statuses: Vec<ServiceStatus>,
-}
 
 #[derive(Debug)]
 pub(super) enum Answer {
@@ -69,14 +55,19 @@ pub(super) fn document(
             .run("sidecar members");
         document.problems.insert(0, problem.into());
     }
-    let statuses = Vec::from_iter(reports.iter().flat_map(|(_, report)| &report.statuses));
+    let statuses = Vec::from_iter(
+        reports
+            .iter()
+            .flat_map(|(_, report)| dropped_hosts::current_statuses(report, &reports)),
+    );
+    let is_dropped = |status: &ServiceStatus| dropped_hosts::is_dropped(status, &reports);
     let is_reported = |id: &str| {
         reports
             .iter()
             .flat_map(|(_, report)| &report.problems)
             .any(|problem| problem.subject == id)
     };
-    let in_transition = differences::report(&statuses, &is_reported, &mut document);
+    let in_transition = differences::report(&statuses, &is_reported, &is_dropped, &mut document);
     running.retain(|(_, release)| !in_transition.contains(&&*release.image.project));
     releases::judge(&running, now, &mut document);
     if let Some(hosts) =
@@ -129,7 +120,7 @@ mod tests {
             Answer::Report(HostReport {
                 problems: problems.iter().copied().cloned().collect(),
                 releases: Some(Vec::new()),
-                statuses: Vec::new(),
+                ..HostReport::default()
             })
         };
         let [everywhere, twice] =

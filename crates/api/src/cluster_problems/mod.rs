@@ -4,15 +4,21 @@
 //! - `left_hosts`: hosts that can no longer be asked, and are missed
 //! - `releases`: the rule by which hosts run the same release
 //! - `differences`: unfinished deploys, and services that do not run
+//! - `dropped_hosts`: hosts that a project no longer uses
 //! - `deploys`: this host's last deploy of each project
+//! - `exits`: the last exit of each deployed container
 
-pub(crate) mod deploys;
+mod deploys;
 mod differences;
+mod dropped_hosts;
+mod exits;
+mod host_report;
 mod left_hosts;
 mod merge;
 mod releases;
 
 use std::{
+    collections::BTreeSet,
     sync::Arc,
     time::{Duration, SystemTime},
 };
@@ -22,6 +28,7 @@ use cluster::{
     peer_query::{self, Topic},
 };
 use documents::deploys::ServiceStatus;
+use futures_util::future::join_all;
 use host::files::state_file::StateDirectory;
 use memberlist::{Handle, JoinErrorKind};
 use problem::Problem;
@@ -34,7 +41,8 @@ use tokio::{
 
 use self::{
     deploys::{DEPLOY_TIMEOUT, Deploys, ENGINE_TIMEOUT},
-    merge::{Answer, HostReport},
+    host_report::HostReport,
+    merge::Answer,
 };
 use crate::{
     audience::Audience,
@@ -108,7 +116,7 @@ impl ProblemReader {
             None => None,
         };
         let mut statuses = statuses.unwrap_or_default();
-        statuses.sort_by_key(|status| status.difference.is_none());
+        statuses.sort_by_key(|status| status.difference.is_none() && status.warning.is_none());
         statuses.truncate(STATUSES_MAX);
         let problems = problem::current()
             .into_iter()
@@ -124,6 +132,7 @@ impl ProblemReader {
             problems: problems.map(conceal).collect(),
             releases,
             statuses,
+            projects: self.deploys.project_hosts(project).await,
         }
     }
 
@@ -183,24 +192,56 @@ impl ProblemReader {
         project: &str,
         asks_peers: bool,
     ) -> Option<Vec<ServiceStatus>> {
+        let peers = async {
+            if asks_peers {
+                self.ask_peers_of(project).await
+            } else {
+                Vec::new()
+            }
+        };
+        let (own, peers) = tokio::join!(self.deploys.compare(Some(project), DEPLOY_TIMEOUT), peers);
+        let of_peers = peers.into_iter().flat_map(|(_, report)| report.statuses);
+        Some(own?.into_iter().chain(of_peers).collect())
+    }
+
+    /// Compares all projects on this host. Other hosts are asked only about a project of which nothing runs here, since it may
+    /// have dropped this host.
+    pub(crate) async fn own_statuses(&self) -> Vec<ServiceStatus> {
+        let statuses = self.deploys.compare(None, ENGINE_TIMEOUT).await;
+        let own = HostReport {
+            statuses: statuses.unwrap_or_default(),
+            projects: self.deploys.project_hosts(None).await,
+            ..HostReport::default()
+        };
+        let missing = own.statuses.iter().filter(|status| {
+            status.lasting_difference().is_some() && dropped_hosts::is_idle(status, &own.statuses)
+        });
+        let projects = BTreeSet::from_iter(missing.map(|status| status.project.as_str()));
+        let asked = Vec::from_iter(projects.into_iter().map(|name| self.ask_peers_of(name)));
+        let peers = Vec::from_iter(join_all(asked).await.into_iter().flatten());
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
-        let (hosts, mut members) = (self.deploys.hosts(project).await, self.gossip.members());
-        members
-            .retain(|member| asks_peers && member.name != own_name && hosts.contains(&member.name));
+        let mut reports = Vec::from_iter(peers.iter().map(|(host, report)| (&**host, report)));
+        reports.push((&own_name, &own));
+        let current = dropped_hosts::current_statuses(&own, &reports);
+        current.into_iter().cloned().collect()
+    }
+
+    /// Returns the reports on a project of those other hosts of its last deploy that answer, each with its host's name.
+    async fn ask_peers_of(&self, project: &str) -> Vec<(String, HostReport)> {
+        let own_name = self.views_rx.borrow().catalog.hostname.to_string();
+        let known = self.deploys.project_hosts(Some(project)).await.pop();
+        let hosts = known.unwrap_or_default().of_last_deploy;
+        let mut members = self.gossip.members();
+        members.retain(|member| member.name != own_name && hosts.contains(&member.name));
         let question = PeerQuestion {
             problems: 0,
             project: Some(project.to_owned()),
         };
-        let (own, others) = tokio::join!(
-            self.deploys.compare(Some(project), DEPLOY_TIMEOUT),
-            peer_query::ask(&self.gossip, &own_name, members, &question)
-        );
-        let reports = others.into_iter().filter_map(|(_, report)| report.ok());
-        Some(
-            own?.into_iter()
-                .chain(reports.flat_map(|report| report.statuses))
-                .collect(),
-        )
+        let answers = peer_query::ask(&self.gossip, &own_name, members, &question).await;
+        answers
+            .into_iter()
+            .filter_map(|(member, report)| Some((member.name, report.ok()?)))
+            .collect()
     }
 }
 

@@ -11,7 +11,7 @@ use super::{
     response::{Outcome, json, reject},
 };
 use crate::{
-    cluster_problems::{ProblemReader, deploys::ENGINE_TIMEOUT},
+    cluster_problems::ProblemReader,
     metrics::deploys,
     schema::{ClusterProblems, DeployNoted, encode},
 };
@@ -39,13 +39,7 @@ pub(super) async fn metrics(api: &Api) -> String {
     let Some(reader) = reader(api) else {
         return String::new();
     };
-    deploys::render(
-        &reader
-            .deploys
-            .compare(None, ENGINE_TIMEOUT)
-            .await
-            .unwrap_or_default(),
-    )
+    deploys::render(&Box::pin(reader.own_statuses()).await)
 }
 
 pub(super) async fn deploy_status(api: &Api, project: &str, head: &Parts) -> Outcome<DeployStatus> {

@@ -10,7 +10,7 @@ pub(crate) fn render(statuses: &[ServiceStatus]) -> String {
         .help("1 for each service that this host does not run as its last deploy intended, with the reason.")
         .gauge("sidecar_deploy_difference");
     for status in statuses {
-        if let Some(difference) = status.lasting_difference() {
+        if let Some(difference) = status.reported_difference() {
             series.add(
                 format_args!(
                     "service=\"{}\",reason=\"{}\"",

@@ -5,6 +5,8 @@ use std::{
     net::{IpAddr, SocketAddr},
 };
 
+use ipnet::IpNet;
+
 use super::{record::Record, snapshots::Snapshot};
 use crate::options::{DeployOptions, Stage};
 
@@ -26,6 +28,8 @@ pub struct Changes {
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
     /// The share of failed calls that was accepted of each watched service.
     pub(crate) error_limits: HashMap<String, f64>,
+    /// The restarts that were no crash, each as the ID of the container and its number of restarts.
+    pub(crate) tolerated_restarts: BTreeSet<(String, u64)>,
     pub(crate) memory: Memory,
     pub(crate) shared_networks: Vec<SharedNetwork>,
 }
@@ -39,17 +43,30 @@ pub(crate) struct Memory {
 }
 
 /// A network in which a service has neighbours.
-#[derive(Debug)]
+#[derive(Debug, Clone, Default)]
 pub(crate) struct SharedNetwork {
     pub(crate) service: String,
     /// The containers that can call the service without a stand-in. They may resolve its name only once, as nginx does.
     pub(crate) neighbours: Vec<String>,
-    /// The network's name, if the engine gives each container the lowest free address there.
+    /// The network's name, if the addresses can be kept: the engine gives out the lowest free one there, and they are certain.
     pub(crate) bridge: Option<String>,
+    pub(crate) subnets: Vec<IpNet>,
     /// Those of the service.
     pub(crate) addresses: Vec<IpAddr>,
     /// Whether the service has been down, so that the neighbours may know other addresses.
     pub(crate) was_down: bool,
+    /// The IDs of the forwarders that earlier deploys have left for the service.
+    pub(crate) forwarders: Vec<String>,
+    /// The addresses of these forwarders, and of the temporary containers of this deploy.
+    pub(crate) temporary_addresses: BTreeSet<IpAddr>,
+    /// The number of forwarders that the service may have. Each takes an address that a container may need.
+    pub(crate) forwarders_max: usize,
+}
+
+impl SharedNetwork {
+    pub(crate) fn contains(&self, address: &IpAddr) -> bool {
+        self.subnets.iter().any(|subnet| subnet.contains(address))
+    }
 }
 
 impl Changes {

@@ -8,6 +8,7 @@ use std::{
     time::Duration,
 };
 
+use docker::LastRun;
 use documents::{
     Commanded, Instance, Turn, Waited,
     deploys::{DeployEvent, ServiceStatus},
@@ -16,6 +17,7 @@ use problem::{Code, Error, Exit};
 
 use super::{record::Record, snapshots::Snapshot};
 use crate::{
+    engine::forwarder::Forwarder,
     files::Event,
     project::{ComposeService, LocalContainer},
 };
@@ -31,8 +33,7 @@ pub trait Engine {
     async fn inspect(&self, id: &str) -> Result<LocalContainer, Error>;
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
-    /// Whether the last completed run of a container did some work, and then exited with 0.
-    async fn has_exited_cleanly(&self, id: &str) -> bool;
+    async fn last_run(&self, id: &str) -> LastRun;
     /// The end of a container's log; empty if its log driver has none.
     async fn last_lines(&self, id: &str) -> Vec<String>;
     /// Runs `up` for these services alone.
@@ -60,6 +61,10 @@ pub trait Engine {
     /// Starts a placeholder in a network, and returns it with its addresses.
     async fn occupy(&self, network: &str) -> Result<(Self::Placeholder, Vec<IpAddr>), Error>;
     async fn vacate(&self, placeholder: Self::Placeholder);
+    /// Creates the image of forwarders, unless it exists.
+    async fn prepare_forwarders(&self) -> Result<(), Error>;
+    /// Starts a forwarder at the lowest free address of its network.
+    async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
     async fn store(&self, record: &Record) -> Result<(), Error>;
     /// Changes the files that `sidecar up` has sent for these services.
     fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error>;

@@ -10,7 +10,7 @@ use std::{
 };
 
 use discovery::docker::compose::SERVICE;
-use docker::DockerClient;
+use docker::{DockerClient, LastRun};
 use problem::Error;
 
 use super::{
@@ -20,7 +20,7 @@ use super::{
     snapshots::{self, Snapshot},
 };
 use crate::{
-    engine::{self, Store, placeholder::Placeholder},
+    engine::{self, Store, forwarder::Forwarder, image, placeholder::Placeholder},
     errors::{Context as _, program_error},
     files::{Directory, Event},
     programs::process::{CommandLine, run_to_end},
@@ -96,8 +96,8 @@ impl Engine for DockerEngine {
         engine::listeners(container)
     }
 
-    async fn has_exited_cleanly(&self, id: &str) -> bool {
-        self.docker.last_run(id).await.is_clean()
+    async fn last_run(&self, id: &str) -> LastRun {
+        self.docker.last_run(id).await
     }
 
     async fn last_lines(&self, id: &str) -> Vec<String> {
@@ -177,6 +177,19 @@ impl Engine for DockerEngine {
 
     async fn vacate(&self, placeholder: Placeholder) {
         placeholder.end().await;
+    }
+
+    async fn prepare_forwarders(&self) -> Result<(), Error> {
+        image::provide_as(&self.docker, image::FORWARDER_NAME).await
+    }
+
+    async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {
+        let started = forwarder.start(&self.docker, &self.project).await;
+        let id = started.context(format!(
+            "cannot keep the temporary IP address of {}",
+            forwarder.service
+        ))?;
+        self.inspect(&id).await
     }
 
     fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error> {

@@ -28,9 +28,13 @@ impl Release<'_> {
                 0
             };
             let has_work = steps.iter().any(|step| step.services().contains(&name));
+            let is_named = named.iter().any(|other| other == name);
+            let is_running = own.clone().any(|container| container.is_running);
             let is_included = match replicas {
-                0 => !is_partial && has_work && own.clone().any(|container| container.is_running),
-                _ => !is_partial || named.iter().any(|other| other == name),
+                // This replaces the goal of a failed deploy that placed it here.
+                0 if is_partial => is_named && !is_running,
+                0 => has_work && is_running,
+                _ => !is_partial || is_named,
             };
             if is_included {
                 let outdated = own

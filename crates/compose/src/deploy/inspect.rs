@@ -6,7 +6,7 @@ use super::{
     changes::Changes, effects::Engine as _, engine::DockerEngine, forecast, memory, neighbours,
     record::Record, release::Release, snapshots,
 };
-use crate::{engine::Store, errors::Context as _, options::DeployOptions};
+use crate::{engine::Store, errors::Context as _, options::DeployOptions, project::LocalContainer};
 
 pub async fn changes(
     engine: &DockerEngine,
@@ -31,11 +31,14 @@ pub async fn changes(
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
-    // Without an outdated container, a direct service may still start, resume its release, or get an ingress.
-    let has_direct = release
-        .services()
-        .any(|name| release.has_direct_callers(name));
-    if !changes.outdated.is_empty() || has_direct || !changes.record.pending_addresses.is_empty() {
+    // Without an outdated container, a service may still start again, and a direct one may get an ingress.
+    let may_change_address = |name: &str| {
+        let is_down = !release.containers(name).any(LocalContainer::is_up);
+        release.has_direct_callers(name)
+            || changes.record.pending_addresses.contains_key(name)
+            || (is_down && changes.record.addresses.contains_key(name))
+    };
+    if !changes.outdated.is_empty() || release.services().any(may_change_address) {
         changes.memory = memory::measure(containers);
         let found = neighbours::find(docker, release, &changes.record).await;
         changes.shared_networks = found.context("cannot inspect the networks")?;

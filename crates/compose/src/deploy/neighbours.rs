@@ -4,10 +4,11 @@
 use std::net::IpAddr;
 
 use discovery::docker::{compose::SERVICE, project::STAND_IN};
-use docker::{Description, DockerClient, EngineError, Filter};
-use ipnet::IpNet;
+use docker::{Description, DockerClient, EngineError, Filter, Network};
+use ipnet::{IpNet, Ipv4Net};
 
 use super::{changes::SharedNetwork, record::Record, release::Release};
+use crate::engine::forwarder;
 
 pub(super) async fn find(
     docker: &DockerClient,
@@ -41,16 +42,43 @@ pub(super) async fn find(
             if neighbours.is_empty() {
                 continue;
             }
+            let forwarders = others
+                .iter()
+                .filter(|other| forwarder::owner(other) == Some((&release.project.name, service)));
             shared.push(SharedNetwork {
                 service: service.to_owned(),
                 neighbours,
-                bridge: bridge.cloned(),
+                bridge: bridge
+                    .filter(|_| are_addresses_certain(release, record, service))
+                    .cloned(),
+                subnets: subnets.clone(),
                 addresses,
                 was_down,
+                forwarders_max: spare_forwarders(&described, &others) + forwarders.clone().count(),
+                forwarders: forwarders.clone().map(|one| one.id.clone()).collect(),
+                temporary_addresses: forwarders
+                    .flat_map(|one| one.network_settings.addresses())
+                    .collect(),
             });
         }
     }
     Ok(shared)
+}
+
+/// Returns how many more forwarders a network has room for. Together they may take half of its free addresses.
+fn spare_forwarders(network: &Network, members: &[Description]) -> usize {
+    let ranges = network
+        .pools()
+        .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
+    let addresses = ranges.map(|range: Ipv4Net| range.hosts().size_hint().0);
+    // One is the gateway's. A network with only IPv6 has enough.
+    let addresses = addresses
+        .reduce(usize::saturating_add)
+        .unwrap_or(usize::MAX)
+        - 1;
+    let forwarders = members.iter().filter_map(forwarder::owner).count();
+    let free = addresses.saturating_sub(members.len() - forwarders);
+    (free / 2).saturating_sub(forwarders)
 }
 
 pub(crate) fn last_addresses(release: &Release<'_>, record: &Record, service: &str) -> Vec<IpAddr> {
@@ -60,9 +88,20 @@ pub(crate) fn last_addresses(release: &Release<'_>, record: &Record, service: &s
     let running = release.containers(service).filter(|one| one.is_up());
     let present = Vec::from_iter(running.flat_map(|container| container.addresses.clone()));
     match record.addresses.get(service) {
-        Some(recorded) if present.is_empty() => recorded.clone(),
+        Some(recorded) if present.is_empty() && release.keeps_addresses(service) => {
+            recorded.clone()
+        }
         _ => present,
     }
+}
+
+/// A restart since the last deploy may have changed the addresses of a service that is down now. Then the lowest free ones are
+/// as good a guess as the recorded ones.
+fn are_addresses_certain(release: &Release<'_>, record: &Record, service: &str) -> bool {
+    let mut containers = release.containers(service);
+    release.has_direct_callers(service)
+        || record.pending_addresses.contains_key(service)
+        || containers.any(|container| container.is_up() || container.has_started_once)
 }
 
 /// A container gives up its address whenever it stops.
@@ -86,7 +125,7 @@ fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool 
 
 fn may_keep_address(release: &Release<'_>, container: &Description, service: &str) -> bool {
     let label = |name| container.config.label(name);
-    if label(STAND_IN).is_some() {
+    if label(STAND_IN).is_some() || forwarder::owner(container).is_some() {
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {

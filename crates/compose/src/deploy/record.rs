@@ -20,12 +20,15 @@ pub struct Record {
     /// The services whose new containers have neither passed nor been rolled back. Each has the IDs of its *predecessors*: the
     /// containers that served before, which a rollback restores.
     pub(crate) unfinished: BTreeMap<String, Vec<String>>,
-    /// The last addresses of a service with the label `SidecarDirect`. The engine forgets those of a container that stops.
+    /// The last addresses of a service. The engine forgets those of a container that stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The old addresses of a service until its replacement via temporary containers is complete or rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
+    /// The names of the containers that had these addresses. They count only while the addresses are pending.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub(crate) pending_names: BTreeMap<String, BTreeSet<String>>,
     /// The ID of the image that the last build of a service has superseded.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) previous_images: BTreeMap<String, String>,

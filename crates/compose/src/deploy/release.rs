@@ -137,6 +137,11 @@ impl<'a> Release<'a> {
         self.plan.is_direct(name) || self.plan.was_direct(name)
     }
 
+    /// Whether the addresses of a service are recorded, for the case that it is down at the next deploy.
+    pub(super) fn keeps_addresses(&self, name: &str) -> bool {
+        self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
+    }
+
     /// Whether a new version may have changed data that an earlier one would then read.
     pub(super) fn is_stateful(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {

@@ -1,4 +1,4 @@
-//! The image of stand-ins, made of this very program.
+//! The images of stand-ins and forwarders, made of this very program.
 //!
 //! The image has no `build`. Compose would then accept `up --pull always`, but `build --no-cache` would recreate all
 //! stand-ins under their callers.
@@ -19,20 +19,27 @@ use crate::{
 /// A new image of an existing name would make Compose recreate the stand-ins. So an upgrade keeps the image, and a program with
 /// new behaviour needs another name. That of 0.4.0 is `sidecar-stand-in:1`, and that of 0.5.0 lacks the number.
 pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
-/// Path of the program in it.
+/// The image of forwarders. That of stand-ins may have a program without their command.
+pub(crate) const FORWARDER_NAME: &str = "sidecar-forwarder:1";
+/// Path of the program in both.
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Makes the image, unless the engine has it.
+/// Makes the image of stand-ins, unless the engine has it.
+pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
+    provide_as(docker, NAME).await
+}
+
+/// Makes an image with this name, unless the engine has it.
 ///
 /// The engine stores a name durably, but not the files. So the image gets its name only when these are on the disk.
-pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
-    if docker.image(NAME).await.is_ok() {
+pub(crate) async fn provide_as(docker: &DockerClient, name: &str) -> Result<(), Error> {
+    if docker.image(name).await.is_ok() {
         return Ok(());
     }
-    let fail = |cause: String| program_error(&format!("cannot create the image {NAME}"), &cause);
+    let fail = |cause: String| program_error(&format!("cannot create the image {name}"), &cause);
     let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-    let draft = format!("{NAME}-unfinished-{}", now.as_nanos());
+    let draft = format!("{name}-unfinished-{}", now.as_nanos());
     let archive = archive(&draft).map_err(|error| fail(error.to_string()))?;
     let import = docker.import(&draft, "ENV LD_LIBRARY_PATH=/lib", archive);
     within(TIMEOUT, import)
@@ -40,15 +47,15 @@ pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
         .map_err(|error| fail(cause_of(&error)))?;
     // Only root could find the engine's file systems. An unrelated one may hang, so this is a process, and may fail.
     let _ = run(&CommandLine::new(&["sync"]), &[]).await;
-    within(TIMEOUT, finish(docker, &draft))
+    within(TIMEOUT, finish(docker, &draft, name))
         .await
         .map_err(|error| fail(cause_of(&error)))
 }
 
-async fn finish(docker: &DockerClient, draft: &str) -> Result<(), EngineError> {
+async fn finish(docker: &DockerClient, draft: &str, name: &str) -> Result<(), EngineError> {
     // The command of another project may have been faster, and have containers of its image by now.
-    if docker.image(NAME).await.is_err() {
-        let (repository, tag) = NAME.split_once(':').unwrap_or_default();
+    if docker.image(name).await.is_err() {
+        let (repository, tag) = name.split_once(':').unwrap_or_default();
         docker.tag(draft, repository, tag).await?;
     }
     docker.remove_image(draft).await

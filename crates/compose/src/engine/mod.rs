@@ -1,5 +1,6 @@
 //! What this host's engine has of a project: containers, networks, volumes, the stored placement and the image of stand-ins.
 
+pub mod forwarder;
 pub mod image;
 pub(crate) mod placeholder;
 pub mod store;

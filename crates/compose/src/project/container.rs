@@ -26,6 +26,9 @@ use crate::project::{
     targets,
 };
 
+/// Compose starts a container within this time after creating it. Docker counts no restart by hand, or by a reboot.
+const FIRST_START_DELAY: Duration = Duration::from_secs(20);
+
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
 pub struct LocalContainer {
@@ -33,11 +36,17 @@ pub struct LocalContainer {
     pub id: String,
     pub name: String,
     pub service: String,
+    /// The number that Compose has given it among the containers of its service.
+    pub(crate) number: String,
     pub is_stand_in: bool,
     /// Whether it runs, is paused, or waits for a restart.
     pub is_running: bool,
     pub status: ContainerState,
     pub exit_code: i64,
+    /// Whether it has exited for lack of memory.
+    pub(crate) is_out_of_memory: bool,
+    /// Whether its last start is that which followed its creation.
+    pub(crate) has_started_once: bool,
     /// Number of restarts by the engine.
     pub restarts: u64,
     pub restart_policy: RestartPolicy,
@@ -109,10 +118,14 @@ impl LocalContainer {
             id: short_id(&container.id).to_owned(),
             name: container.name().to_owned(),
             service: label(SERVICE).to_owned(),
+            number: label("com.docker.compose.container-number").to_owned(),
             is_stand_in: config.label(STAND_IN).is_some(),
             is_running: state.running,
             status: state.status.clone(),
             exit_code: state.exit_code,
+            is_out_of_memory: state.exit_code != 0 && state.is_out_of_memory == Some(true),
+            has_started_once: container.restart_count == 0
+                && time(&state.started_at).is_some_and(|at| at.since(created) < FIRST_START_DELAY),
             restarts: container.restart_count,
             restart_policy: container.restart_policy(),
             health: state.health.status,

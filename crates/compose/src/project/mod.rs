@@ -77,6 +77,7 @@ pub struct ComposeService {
     pub build: Option<Copied<Build>>,
     pub platform: Value,
     pub command: Value,
+    pub(crate) entrypoint: Value,
     healthcheck: Healthcheck,
     pub container_name: Option<String>,
     pub hostname: Option<String>,
@@ -261,17 +262,32 @@ impl Project {
 
     /// Whether a service is another command in the image of a sibling, and nothing leads to it.
     fn is_other_command(&self, name: &str) -> bool {
+        self.has_sibling(name) && !self.services[name].command.is_null() && !self.is_called(name)
+    }
+
+    /// Whether a service may have inherited the `EXPOSE` of a server, and no other service refers to it.
+    pub(crate) fn may_be_worker(&self, name: &str) -> bool {
+        let Some(service) = self.services.get(name) else {
+            return false;
+        };
+        let mut others = self.services.keys().filter(|other| *other != name);
+        (self.has_sibling(name) || !service.entrypoint.is_null())
+            && !self.is_called(name)
+            && !others.any(|other| self.names(other, name))
+    }
+
+    /// Whether another service, which is no job, has the same image or build.
+    fn has_sibling(&self, name: &str) -> bool {
         let service = &self.services[name];
         let mut others = self
             .services
             .iter()
             .filter(|(other, _)| *other != name && !self.is_job(other));
-        let has_sibling = others.any(|(_, other)| {
+        others.any(|(_, other)| {
             let builds = service.build.as_ref().zip(other.build.as_ref());
             (service.image.is_some() && service.image == other.image)
                 || builds.is_some_and(|(own, theirs)| own.whole == theirs.whole)
-        });
-        has_sibling && !service.command.is_null() && !self.is_called(name)
+        })
     }
 
     /// Whether the file shows a port of a service, or another service that depends on it.

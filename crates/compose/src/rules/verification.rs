@@ -1,14 +1,19 @@
 //! Whether a deploy may go on, or report success, by the agents' comparison of what runs with what should run.
 //!
 //! A stopped container fails the deploy at once. Other differences may pass, as when a worker restarts with its database. For
-//! those the caller asks again, for a bounded time.
+//! those the caller asks again, for a bounded time. A service that was failing before the deploy holds up no other, but the deploy
+//! does not succeed while it fails.
 
-use std::{collections::HashMap, time::Duration};
+use std::{
+    collections::{BTreeSet, HashMap},
+    time::Duration,
+};
 
 use documents::{
     DeployProgress, DifferenceKind,
     deploys::{CallCount, Difference, ServiceStatus},
 };
+use host::text::some_of;
 use problem::{Error, Exit, Problem};
 
 /// Pause between two comparisons.
@@ -19,8 +24,6 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 pub const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
 /// Fewer failed calls may be those of impatient clients.
 const ERRORS_MIN: u64 = 3;
-/// Number of further crashes that an unchanged service may have while its dependencies warm up.
-const CRASHES_OF_UNCHANGED_MAX: u64 = 5;
 /// Maximum number of further failures that an error names.
 const NAMED_MAX: usize = 3;
 
@@ -51,10 +54,11 @@ impl Scope<'_> {
                     )
                 };
                 status.progress == DeployProgress::Passed
+                    && !status.baseline.was_failing()
                     && status.difference.as_ref().is_some_and(is_crash)
             }
             Self::Peers(services) => is_settled && services.contains(&&*status.service),
-            Self::Placed => is_settled,
+            Self::Placed => is_settled && !status.baseline.was_failing(),
             Self::All => status.progress != DeployProgress::Excluded,
         }
     }
@@ -169,17 +173,13 @@ impl<'a> Verification<'a> {
     fn is_lasting(&mut self, status: &ServiceStatus, difference: &Difference) -> bool {
         match (&difference.kind, &difference.container) {
             (DifferenceKind::Stopped | DifferenceKind::Outdated, _) => true,
-            (DifferenceKind::Restarting, Some(id)) => {
-                let earlier = *self
+            // Any other container may be waiting for a dependency, and gets the whole timeout.
+            (DifferenceKind::Restarting, Some(id)) if status.baseline.replaces_working() => {
+                let earlier = self
                     .restarts
                     .entry(id.clone())
                     .or_insert(difference.restarts);
-                let allowed = if status.progress == DeployProgress::Unchanged {
-                    CRASHES_OF_UNCHANGED_MAX
-                } else {
-                    0
-                };
-                difference.restarts > earlier + allowed
+                difference.restarts > *earlier
             }
             _ => false,
         }
@@ -190,7 +190,7 @@ fn subject(status: &ServiceStatus) -> String {
     format!("{} on {}", status.service, status.host)
 }
 
-/// A container whose log explains a failed deploy.
+/// A container whose log explains a failure or a warning.
 #[derive(Debug)]
 pub struct FailedContainer<'a> {
     pub host: &'a str,
@@ -198,49 +198,96 @@ pub struct FailedContainer<'a> {
     pub name: &'a str,
 }
 
+impl<'a> FailedContainer<'a> {
+    fn of(status: &'a ServiceStatus, difference: &'a Difference) -> Option<Self> {
+        let id = difference.container.as_deref()?;
+        let container = status.containers.iter().find(|own| own.id == id)?;
+        Some(Self {
+            host: &status.host,
+            id,
+            name: &container.name,
+        })
+    }
+}
+
+/// Returns a warning for each service of a deploy that has begun to exit with 0, and its container.
+pub fn warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
+    let covered = statuses.iter().filter(|status| Scope::All.covers(status));
+    covered
+        .filter_map(|status| {
+            let warning = status.warning.as_ref()?;
+            let what = format!("{} keeps restarting on {}", status.service, status.host);
+            let problem = Problem::warning("deploy", what)
+                .because(&warning.text)
+                .fix("unless it is meant to exit, look for an error in its log above");
+            Some((problem, FailedContainer::of(status, warning)?))
+        })
+        .collect()
+}
+
 /// Adds the other failed services to an error, since one of them may be its cause: a server may wait for a migration that no
-/// `depends_on` names. Returns the containers whose logs have not been shown.
+/// `depends_on` names. Also says which services were failing before. Returns the containers whose logs have not been shown.
 pub fn add_other_failures<'a>(
     error: &mut Error,
     statuses: &'a [ServiceStatus],
 ) -> Vec<FailedContainer<'a>> {
     let mut failed = Vec::new();
+    let mut failed_before = BTreeSet::new();
+    let mut sentences = Vec::new();
     for status in statuses.iter().filter(|status| Scope::All.covers(status)) {
+        let Some(difference) = &status.difference else {
+            continue;
+        };
+        if status.baseline.was_failing() {
+            failed_before.insert(&status.service);
+        }
         if failed.len() < NAMED_MAX
-            && let Some(Difference {
-                container: Some(id),
-                text,
-                ..
-            }) = &status.difference
-            && let Some(container) = status
-                .containers
-                .iter()
-                .find(|container| container.id == *id)
-            && error.problem.subject != *id
+            && let Some(container) = FailedContainer::of(status, difference)
+            && error.problem.subject != container.id
         {
             if error.problem.subject != subject(status) {
-                let cause = &mut error.problem.cause;
-                let separator = if cause.is_empty() { "" } else { "; " };
-                *cause += &format!("{separator}{} failed too: {text}", subject(status));
+                sentences.push(format!(
+                    "{} failed too: {}",
+                    subject(status),
+                    difference.text
+                ));
             }
-            failed.push(FailedContainer {
-                host: &status.host,
-                id,
-                name: &container.name,
-            });
+            failed.push(container);
         }
+    }
+    if !failed_before.is_empty() {
+        let verb = if failed_before.len() == 1 {
+            "was"
+        } else {
+            "were"
+        };
+        let services = some_of(failed_before);
+        sentences.push(format!(
+            "{services} {verb} already failing before this deploy"
+        ));
+    }
+    let cause = &mut error.problem.cause;
+    for sentence in sentences {
+        let separator = if cause.is_empty() { "" } else { "; " };
+        *cause += &format!("{separator}{sentence}");
     }
     failed
 }
 
 #[cfg(test)]
 mod tests {
+    use documents::{Behaviour, deploys::Baseline};
+
     use super::*;
 
     fn passed(kind: Option<DifferenceKind>, restarts: u64, errors: u64) -> ServiceStatus {
         ServiceStatus {
             service: "web".into(),
             progress: DeployProgress::Passed,
+            baseline: Baseline {
+                is_replaced: true,
+                ..Behaviour::Steady.into()
+            },
             difference: kind.map(|kind| Difference {
                 kind,
                 restarts,
@@ -275,6 +322,44 @@ mod tests {
         assert_eq!(verdict(verification, &restarting(4), 0), "wait");
         assert_eq!(verdict(verification, &[passed(None, 0, 0)], 5), "pass");
         assert_eq!(verdict(verification, &restarting(5), 9), "fail");
+    }
+
+    fn crashing(baseline: Behaviour, restarts: u64) -> [ServiceStatus; 1] {
+        [ServiceStatus {
+            baseline: baseline.into(),
+            ..passed(Some(DifferenceKind::Restarting), restarts, 0)
+        }]
+    }
+
+    #[test]
+    fn new_or_unchanged_container_may_crash_until_the_timeout() {
+        for baseline in [Behaviour::Absent, Behaviour::Steady] {
+            let verification = &mut Verification::new(Scope::All, None);
+            for (seconds, expected) in [(0, "wait"), (59, "wait"), (60, "fail")] {
+                let statuses = crashing(baseline.clone(), seconds);
+                assert_eq!(verdict(verification, &statuses, seconds), expected);
+            }
+        }
+    }
+
+    #[test]
+    fn service_that_was_failing_holds_up_only_itself_and_the_success() {
+        let statuses = crashing(Behaviour::Failing, 9);
+        for (scope, expected) in [
+            (Scope::Crashes, "pass"),
+            (Scope::Placed, "pass"),
+            (Scope::Peers(&["web"]), "fail"),
+            (Scope::All, "fail"),
+        ] {
+            let verification = &mut Verification::new(scope, None);
+            assert_eq!(verdict(verification, &statuses, 60), expected, "{scope:?}");
+        }
+        let mut error = Error::msg("web failed");
+        add_other_failures(&mut error, &statuses);
+        assert_eq!(
+            error.problem.cause,
+            "web was already failing before this deploy"
+        );
     }
 
     #[test]

@@ -6,6 +6,7 @@
 //! A port refuses clients in place of holding them while another service with one of its aliases serves that port, so that
 //! they try the next address of the alias.
 
+mod forwarder;
 mod health;
 mod lock;
 mod sockets;
@@ -40,6 +41,8 @@ pub(crate) const JOB_COMMAND: &str = "stand-in-job";
 pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
 /// First argument of a container that occupies an address during a deploy.
 pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
+/// First argument of a container that forwards a temporary address after a deploy.
+pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
 /// Mount of the directory with the proxy's socket, relative to the working directory.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
 /// Pauses between attempts to connect to the proxy.
@@ -50,12 +53,13 @@ const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
 /// Time for the proxy to close the connections of clients, before the network of the container ends.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Runs a stand-in, its health check, a lock container or a placeholder; `None` for any other command line.
+/// Runs a stand-in, its health check, a lock container, a placeholder or a forwarder; `None` for any other command line.
 pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     let outcome = match words.as_slice() {
         [command] if command == CHECK_COMMAND => health::check(),
         [command] if command == PLACEHOLDER_COMMAND => hold_place(),
+        [command, words @ ..] if command == FORWARDER_COMMAND => block_on(forwarder::run(words)),
         [command, service, words @ ..] if command == COMMAND => block_on(serve(service, words)),
         [command, job, dependencies @ ..] if command == LOCK_COMMAND => {
             block_on(lock::wait(job, dependencies))

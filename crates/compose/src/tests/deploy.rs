@@ -336,6 +336,7 @@ fn service_with_a_neighbour_is_replaced_alone_via_a_temporary_container() {
         bridge: None,
         was_down: false,
         addresses: Vec::new(),
+        ..SharedNetwork::default()
     });
     assert_eq!(host.steps("app-1 cron-1"), "double-swap app, recreate cron");
 }

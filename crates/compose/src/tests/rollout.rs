@@ -86,6 +86,10 @@ async fn deploy(world: &World, project: &Project, fault: Option<(Fault, usize)>)
                 service: name.clone(),
                 bridge: Some("default".into()),
                 addresses,
+                subnets: vec!["172.18.0.0/16".parse().unwrap()],
+                forwarders: world.forwarders.keys().map(ToString::to_string).collect(),
+                temporary_addresses: world.forwarders.keys().copied().collect(),
+                forwarders_max: 2,
                 was_down: false,
             });
         }
@@ -335,6 +339,9 @@ async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresse
         world.containers.retain(|one| one.service == "web");
         let version = |image| with_image(&json!({ "web": web }), image);
         let has_old_addresses = |run: &Run| addresses(&run.world) == addresses(&world);
+        let names = |world: &World| {
+            BTreeSet::from_iter(world.containers.iter().map(|one| one.name.clone()))
+        };
         for image in ["new", CRASHES, HANGS, ERRS] {
             let run = deploy(&world, &version(image), None).await;
             assert_eq!(run.has_succeeded(), image == "new", "{run:?}");
@@ -356,10 +363,54 @@ async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresse
                         is_released(&next.world, &project) && has_old_addresses(&next),
                         "{broken:?}\n{next:?}"
                     );
+                    assert_eq!(names(&next.world), names(&world), "{broken:?}\n{next:?}");
                 }
             }
         }
     }
+}
+
+#[tokio::test(start_paused = true)]
+async fn temporary_addresses_lead_to_the_service_and_later_deploys_reuse_them() {
+    for replicas in [1, 2] {
+        let web = behind_nginx(replicas, 0);
+        let mut world = running(&json!({ "a": {}, "web": web })).await;
+        world.containers.retain(|one| one.service == "web");
+        let permanent = Vec::from_iter(addresses(&world));
+        // They follow the addresses of `a` and of the old containers.
+        let temporary = (3 + replicas..3 + 2 * replicas)
+            .map(|number| IpAddr::from([172, 18, 0, u8::try_from(number).unwrap()]));
+        let expected = Vec::from_iter(temporary.map(|address| (address, permanent.clone())));
+        for image in ["new", HANGS, "newer", ERRS, "newest"] {
+            let run = deploy(&world, &with_image(&json!({ "web": web }), image), None).await;
+            let forwarders = Vec::from_iter(run.world.forwarders.clone());
+            assert_eq!(forwarders, expected, "{run:?}");
+            assert!(!run.output.contains("reload"), "{run:?}");
+            world = run.world;
+        }
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn neighbour_is_named_if_the_temporary_address_is_lost() {
+    let services = json!({ "web": behind_nginx(1, 0) });
+    let (world, new) = (running(&services).await, with_image(&services, "new"));
+    let calls = deploy(&world, &new, None).await.calls;
+    let at = calls.iter().position(|call| *call == "start_forwarder");
+    let run = deploy(&world, &new, Some((Fault::Error, at.unwrap()))).await;
+    assert!(
+        run.has_succeeded() && run.output.contains("reload nginx"),
+        "{run:?}"
+    );
+
+    // The subnet has room for two forwarders.
+    let services = json!({ "web": behind_nginx(3, 0) });
+    let new = with_image(&services, "new");
+    let run = deploy(&running(&services).await, &new, None).await;
+    assert!(
+        run.world.forwarders.is_empty() && run.output.contains("reload nginx"),
+        "{run:?}"
+    );
 }
 
 #[tokio::test(start_paused = true)]
@@ -421,6 +472,20 @@ async fn failed_first_start_fails_again() {
     let first = deploy(&World::default(), &project, None).await;
     let second = deploy(&first.world, &project, None).await;
     assert_eq!(first.error().to_string(), second.error().to_string());
+}
+
+#[tokio::test(start_paused = true)]
+async fn failed_attempts_to_repair_a_first_start_leave_no_further_containers() {
+    let services = json!({ "api": { "expose": ["80"] } });
+    let mut world = World::default();
+    for image in [HANGS, ERRS, CRASHES] {
+        let run = deploy(&world, &with_image(&services, image), None).await;
+        assert!(
+            !run.has_succeeded() && run.world.containers.len() == 1,
+            "{run:?}"
+        );
+        world = run.world;
+    }
 }
 
 #[tokio::test(start_paused = true)]

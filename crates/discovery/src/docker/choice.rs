@@ -146,8 +146,6 @@ pub(super) struct Projects {
     containers: BTreeMap<String, Container>,
     /// Projects that were seen with the labels of an override file. Version 0.4.0 stores no choice.
     once_spread: BTreeSet<String>,
-    /// See [`LocalProjects::finished`].
-    finished: BTreeSet<String>,
 }
 
 impl Projects {
@@ -155,8 +153,6 @@ impl Projects {
     pub(super) fn listed<'a>(&mut self, containers: impl Iterator<Item = &'a Container> + Clone) {
         let existing = BTreeSet::from_iter(containers.clone().filter_map(compose::name_in_compose));
         self.once_spread.retain(|name| existing.contains(&**name));
-        let services = BTreeSet::from_iter(containers.clone().filter_map(project::name));
-        self.finished.retain(|name| services.contains(&**name));
         self.containers.clear();
         containers.for_each(|container| self.update(container));
     }
@@ -169,17 +165,9 @@ impl Projects {
             self.once_spread.insert(name.to_owned());
         }
         if !container.is_stopped() && !compose::is_one_off(container) {
-            self.finished
-                .remove(project::name(container).unwrap_or_default());
             self.containers
                 .insert(container.id.clone(), container.clone());
         }
-    }
-
-    /// Notes that a running container has exited with 0, without a stop signal.
-    pub(super) fn note_finished(&mut self, id: &str) {
-        let name = self.containers.get(id).and_then(project::name);
-        self.finished.extend(name.map(str::to_owned));
     }
 
     pub(super) fn ended(&mut self, id: &str) {
@@ -223,10 +211,7 @@ impl Projects {
             let name = compose::name_in_compose(container).unwrap_or_default();
             by_project.entry(name).or_default().push(container);
         }
-        let mut facts = LocalProjects {
-            finished: self.finished.clone(),
-            ..LocalProjects::default()
-        };
+        let mut facts = LocalProjects::default();
         for (name, containers) in by_project {
             let choice = self.choices.get(name);
             if choice.is_none() && !self.once_spread.contains(name) {

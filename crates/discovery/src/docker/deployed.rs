@@ -6,9 +6,14 @@ use std::{
 };
 
 use catalog::{Status, Timestamp};
-use docker::{Container, DockerClient, EngineError, short_id};
+use docker::{
+    Container, ContainerState, Description, DockerClient, EngineError, LastRun, short_id,
+};
 
-use super::{compose, project};
+use super::{
+    compose, project,
+    stop::{KILLED, SIGNAL_CODES},
+};
 
 #[derive(Debug, Clone, Default)]
 pub struct DeployedContainer {
@@ -25,8 +30,12 @@ pub struct DeployedContainer {
     pub state: RunState,
     /// The status of its instance, which the caller fills in.
     pub instance: Option<Status>,
-    /// Set if the engine has restarted it within the last minute, or is about to.
+    /// Whether it has stopped for lack of memory.
+    pub is_out_of_memory: bool,
+    /// Set if Docker has restarted it or is about to, as far as the [`History`] goes.
     pub restart: Option<Restart>,
+    /// The time since its last start; zero if the [`History`] does not include that.
+    pub uptime: Duration,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -44,27 +53,47 @@ pub enum RunState {
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Restart {
     pub count: u64,
-    pub exit_code: Option<i64>,
-    /// See [`docker::LastRun::is_clean`].
-    pub was_clean: bool,
-    /// Duration of the run before the restart.
-    pub ran_for: Duration,
-    pub uptime: Duration,
+    /// The run before the restart. Its duration is an estimate if the events are lost.
+    pub last_run: LastRun,
+}
+
+/// How far back the starts and restarts of containers are read. Each container takes a request or two.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum History {
+    LastMinute,
+    Complete,
+}
+
+impl Restart {
+    pub fn ran_for(&self) -> Duration {
+        self.last_run.duration.unwrap_or_default()
+    }
 }
 
 impl DeployedContainer {
     pub fn is_stopped(&self) -> bool {
         matches!(self.state, RunState::Stopped(_))
     }
+
+    /// Whether it has stopped with an error, and not with the exit code of a stop signal.
+    pub fn has_crashed(&self) -> bool {
+        let RunState::Stopped(Some(code)) = self.state else {
+            return false;
+        };
+        code != 0 && (self.is_out_of_memory || !SIGNAL_CODES.contains(&code))
+    }
 }
 
-/// Lists the containers of these projects, running or not.
+/// Lists the containers of these projects, running or not. `remembered` returns the last run of a container by its ID, in case
+/// the engine no longer has the events.
 ///
 /// # Errors
 /// When the engine does not answer.
 pub async fn containers(
     client: &DockerClient,
     projects: &[&str],
+    history: History,
+    remembered: &(dyn Fn(&str) -> Option<LastRun> + Sync),
 ) -> Result<Vec<DeployedContainer>, EngineError> {
     let mut found = Vec::new();
     for container in client.list_labelled(compose::PROJECT).await? {
@@ -74,9 +103,8 @@ pub async fn containers(
             continue;
         }
         let is_stand_in = container.label(project::STAND_IN).is_some();
-        let may_have_restarted = !is_stand_in && (container.is_new() || container.is_restarting());
         let image = container.image_id.as_deref().unwrap_or_default();
-        found.push(DeployedContainer {
+        let mut deployed = DeployedContainer {
             id: short_id(&container.id).to_owned(),
             name: container.display_name().to_owned(),
             project,
@@ -88,13 +116,26 @@ pub async fn containers(
             image: short_id(image.trim_start_matches("sha256:")).to_owned(),
             is_restored: container.label(project::SNAPSHOT).is_some(),
             state: run_state(&container),
-            instance: None,
-            restart: if may_have_restarted {
-                restart(client, &container).await
+            ..DeployedContainer::default()
+        };
+        let needs_details = match deployed.state {
+            RunState::Stopped(code) => code == Some(KILLED),
+            RunState::Restarting => true,
+            _ => history == History::Complete || container.is_new(),
+        };
+        if needs_details
+            && !is_stand_in
+            && let Ok(described) = client.describe(&container.id).await
+        {
+            if deployed.is_stopped() {
+                deployed.is_out_of_memory = described.state.is_out_of_memory == Some(true);
             } else {
-                None
-            },
-        });
+                let now = Timestamp::from(SystemTime::now());
+                deployed.uptime = now.since(time(&described.state.started_at));
+                deployed.restart = restart(client, &described, remembered(&container.id)).await;
+            }
+        }
+        found.push(deployed);
     }
     Ok(found)
 }
@@ -138,19 +179,27 @@ fn run_state(container: &Container) -> RunState {
     }
 }
 
-async fn restart(client: &DockerClient, container: &Container) -> Option<Restart> {
-    let described = client.describe(&container.id).await.ok()?;
-    let count = Some(described.restart_count).filter(|count| *count > 0)?;
-    let last = client.last_run(&container.id).await;
-    let time = |text: &str| text.parse().unwrap_or(Timestamp::EPOCH);
-    let lifetime = time(&described.state.finished_at).since(time(&described.created));
-    Some(Restart {
-        count,
-        exit_code: last.exit_code,
-        was_clean: last.is_clean(),
-        ran_for: last
-            .duration
-            .unwrap_or_else(|| lifetime.div_f64(count as f64)),
-        uptime: Timestamp::from(SystemTime::now()).since(time(&described.state.started_at)),
-    })
+async fn restart(
+    client: &DockerClient,
+    container: &Description,
+    remembered: Option<LastRun>,
+) -> Option<Restart> {
+    let count = Some(container.restart_count).filter(|count| *count > 0)?;
+    // The engine's events come first, since the caller's may lag behind.
+    let mut last_run = client.last_run(&container.id).await;
+    if last_run.duration.is_none() {
+        last_run = remembered.unwrap_or(last_run);
+    }
+    if container.state.status == ContainerState::Restarting {
+        last_run.exit_code = Some(container.state.exit_code);
+    }
+    let lifetime = time(&container.state.finished_at).since(time(&container.created));
+    last_run
+        .duration
+        .get_or_insert_with(|| lifetime.div_f64(count as f64));
+    Some(Restart { count, last_run })
+}
+
+fn time(text: &str) -> Timestamp {
+    text.parse().unwrap_or(Timestamp::EPOCH)
 }

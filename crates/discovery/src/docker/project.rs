@@ -28,6 +28,8 @@ pub const DIRECT: &str = "SidecarDirect";
 pub const JOB: &str = "SidecarComposeJob";
 /// Label of a snapshot, with the description of its container. A container that a rollback creates has it without a value.
 pub const SNAPSHOT: &str = "SidecarPrevious";
+/// Label of a container that forwards a temporary address of a service, with Compose's names of both, as in `shop/web`.
+pub const FORWARDER: &str = "SidecarForwarder";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.
 pub const PORTS_MAX: usize = 128;
 

@@ -286,9 +286,6 @@ impl DockerWatcher {
             }
             EventAction::Removed(id) if self.outlasts_removal(short_id(&id)) => {}
             EventAction::Ended(id) | EventAction::Removed(id) => {
-                if !self.is_stopping(&id) {
-                    self.spread.note_finished(&id);
-                }
                 self.tracked.entry(&id).is_stopped = true;
                 self.handle_end(&id, None, event.at).await?;
             }

@@ -59,7 +59,7 @@ pub struct State {
     /// Its first process, as the engine numbers it.
     pub pid: Option<u32>,
     #[serde(rename = "OOMKilled")]
-    pub(super) is_out_of_memory: Option<bool>,
+    pub is_out_of_memory: Option<bool>,
 }
 
 #[derive(Debug, Default, Deserialize)]

@@ -7,33 +7,71 @@ use super::event::{EngineEvent, EventAction};
 /// A shorter run has done no work.
 const WORK_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// A field is `None` if the engine no longer has the event. Docker keeps the last 256.
+/// A field is `None` if its event was not seen. Docker keeps only the last 256, and each health check takes three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LastRun {
     pub exit_code: Option<i64>,
     pub duration: Option<Duration>,
+    /// Whether the kernel killed one of its processes for lack of memory.
+    pub is_out_of_memory: bool,
+    /// Whether it was sent a signal through Docker, as by `docker stop`.
+    pub was_signalled: bool,
+}
+
+/// Derives the last run of one container from its events.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct RunTracker {
+    pub last: LastRun,
+    current: LastRun,
+    started_at: Option<i64>,
+    has_exited: bool,
+}
+
+impl RunTracker {
+    /// Returns whether the event ends a run.
+    pub fn apply(&mut self, event: &EngineEvent) -> bool {
+        match event.action {
+            EventAction::Started(_) => {
+                *self = Self {
+                    last: self.last,
+                    started_at: event.at,
+                    ..Self::default()
+                };
+            }
+            EventAction::Signalled { .. } => self.current.was_signalled = true,
+            // This event may follow that of the exit.
+            EventAction::OutOfMemory(_) if self.has_exited => self.last.is_out_of_memory = true,
+            EventAction::OutOfMemory(_) => self.current.is_out_of_memory = true,
+            EventAction::Ended(_) => return self.end(0, event.at),
+            EventAction::Failed { exit_code, .. } => return self.end(exit_code, event.at),
+            _ => {}
+        }
+        false
+    }
+
+    fn end(&mut self, exit_code: i64, at: Option<i64>) -> bool {
+        if std::mem::replace(&mut self.has_exited, true) {
+            return false;
+        }
+        let nanos = at
+            .zip(self.started_at)
+            .map(|(end, start)| end.abs_diff(start));
+        self.last = LastRun {
+            exit_code: Some(exit_code),
+            duration: nanos.map(Duration::from_nanos),
+            ..self.current
+        };
+        true
+    }
 }
 
 impl LastRun {
     pub(crate) fn of(events: impl IntoIterator<Item = EngineEvent>) -> Self {
-        let (mut last, mut started) = (Self::default(), None);
-        for EngineEvent { action, at } in events {
-            let exit_code = match action {
-                EventAction::Started(_) => {
-                    started = at;
-                    continue;
-                }
-                EventAction::Ended(_) => 0,
-                EventAction::Failed { exit_code, .. } => exit_code,
-                _ => continue,
-            };
-            let nanos = at.zip(started).map(|(end, start)| end.abs_diff(start));
-            last = Self {
-                exit_code: Some(exit_code),
-                duration: nanos.map(Duration::from_nanos),
-            };
+        let mut tracker = RunTracker::default();
+        for event in events {
+            tracker.apply(&event);
         }
-        last
+        tracker.last
     }
 
     /// Whether it has worked and then exited with 0, as a queue worker with a time limit does.
@@ -80,5 +118,38 @@ mod tests {
                 "{events:?}"
             );
         }
+    }
+
+    #[test]
+    fn signal_and_lack_of_memory_belong_to_one_run() {
+        let last_run = |actions: &str| {
+            let event = |action: &str| {
+                let (action, code) = action.split_once('=').unwrap_or((action, "0"));
+                let line = serde_json::json!({
+                    "Type": "container",
+                    "Action": action,
+                    "Actor": { "ID": "a", "Attributes": { "exitCode": code } },
+                });
+                crate::types::event(line.to_string().as_bytes())
+            };
+            let run = LastRun::of(actions.split(' ').map(event));
+            (run.exit_code, run.is_out_of_memory, run.was_signalled)
+        };
+        assert_eq!(
+            last_run("start oom die=137 start"),
+            (Some(137), true, false)
+        );
+        assert_eq!(
+            last_run("start die=137 oom start"),
+            (Some(137), true, false)
+        );
+        assert_eq!(
+            last_run("start kill die=143 stop"),
+            (Some(143), false, true)
+        );
+        assert_eq!(
+            last_run("oom kill die=137 start die"),
+            (Some(0), false, false)
+        );
     }
 }

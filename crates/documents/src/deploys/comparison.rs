@@ -1,20 +1,17 @@
 //! The comparison of what should run with what runs.
 
-use std::time::Duration;
-
 use catalog::Status;
-use discovery::docker::deployed::{DeployedContainer, Restart, RunState};
+use discovery::{
+    describe_exit,
+    docker::deployed::{DeployedContainer, Restart, RunState},
+};
 
 use super::{
+    baseline::{ExitVerdict, is_looping},
     record::{DeployRecord, DesiredService, of_service},
     types::{CallCount, ContainerStatus, Difference, ServiceStatus},
 };
 use crate::words::{DeployProgress, DifferenceKind};
-
-/// A container that ran for longer than this before a restart had finished booting.
-const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
-/// Two boots may differ by this time, plus a quarter.
-const BOOT_TIME_MARGIN: Duration = Duration::from_secs(2);
 
 impl DeployRecord {
     /// Compares the record with the project's containers. The caller adds the numbers of calls.
@@ -44,8 +41,10 @@ impl DeployRecord {
                 progress: service.progress.clone(),
                 is_deploying,
                 was_serving: service.was_serving,
+                baseline: service.baseline.clone(),
                 containers: own.iter().map(describe).collect(),
                 difference: service.difference(&own, is_deploying),
+                warning: own.iter().find_map(|own| service.warning(own)),
                 calls: service.error_limit.map(|error_limit| CallCount {
                     error_limit,
                     ..CallCount::default()
@@ -103,50 +102,78 @@ impl DesiredService {
     }
 
     fn failure(&self, container: &DeployedContainer, is_done: bool) -> Option<Difference> {
-        let restart = container.restart;
-        let is_intended = self.goal.is_worker && restart.is_some_and(|restart| restart.was_clean);
-        let is_looping =
-            container.state == RunState::Restarting || restart.is_some_and(may_crash_again);
         let (kind, fault) = match container.state {
             RunState::Stopped(Some(0)) if is_done => return None,
-            RunState::Stopped(Some(code)) => {
-                (DifferenceKind::Stopped, format!("exited with code {code}"))
-            }
+            RunState::Stopped(Some(code)) => (
+                DifferenceKind::Stopped,
+                describe_exit(code, container.is_out_of_memory),
+            ),
             RunState::Stopped(None) => (DifferenceKind::Stopped, "did not start".to_owned()),
             RunState::Paused => (DifferenceKind::Unhealthy, "is paused".to_owned()),
-            _ if is_looping && !is_intended => (
-                DifferenceKind::Restarting,
-                describe_restart(restart.unwrap_or_default()),
-            ),
+            _ if self.judge_restart(container) == ExitVerdict::Crash => {
+                return Some(restart_loop(container));
+            }
             RunState::Unhealthy => (
                 DifferenceKind::Unhealthy,
                 "fails its healthcheck".to_owned(),
             ),
-            _ if self.passes_check && container.instance == Some(Status::Unhealthy) => (
+            RunState::Running if self.fails_agent_check(container) => (
                 DifferenceKind::Unhealthy,
                 "fails the agent's health check".to_owned(),
             ),
             RunState::Running | RunState::Restarting => return None,
         };
-        Some(Difference {
-            kind,
-            container: Some(container.id.clone()),
-            restarts: restart.map_or(0, |restart| restart.count),
-            text: format!("{} {fault}", container.name),
-        })
+        Some(difference(container, kind, &fault))
+    }
+
+    fn warning(&self, container: &DeployedContainer) -> Option<Difference> {
+        let is_suspicious = self.judge_restart(container) == ExitVerdict::Suspicious;
+        (is_suspicious && !self.is_outdated(container)).then(|| restart_loop(container))
+    }
+
+    fn judge_restart(&self, container: &DeployedContainer) -> ExitVerdict {
+        if !is_looping(container) {
+            return ExitVerdict::Expected;
+        }
+        let last_run = container.restart.unwrap_or_default().last_run;
+        self.baseline.judge(&last_run, !self.goal.is_worker)
+    }
+
+    fn fails_agent_check(&self, container: &DeployedContainer) -> bool {
+        self.passes_check && container.instance == Some(Status::Unhealthy)
+    }
+
+    /// Whether a container fails when the next deploy begins. Its exits with 0 count only if this deploy has not succeeded.
+    pub(super) fn is_failing(&self, container: &DeployedContainer) -> bool {
+        if container.is_stopped() {
+            return container.has_crashed();
+        }
+        let last_run = container.restart.unwrap_or_default().last_run;
+        let may_have_crashed =
+            self.is_unproven || (last_run.exit_code.is_some() && !last_run.is_clean());
+        container.state == RunState::Unhealthy
+            || (may_have_crashed && self.judge_restart(container) == ExitVerdict::Crash)
+            // A container that has just restarted may not listen yet.
+            || (self.fails_agent_check(container) && !is_looping(container))
     }
 }
 
-/// A container that crashed while booting has recovered only once it gets past that point.
-fn may_crash_again(restart: Restart) -> bool {
-    restart.ran_for <= BOOT_TIME_MAX && restart.uptime <= restart.ran_for * 5 / 4 + BOOT_TIME_MARGIN
+fn difference(container: &DeployedContainer, kind: DifferenceKind, fault: &str) -> Difference {
+    Difference {
+        kind,
+        container: Some(container.id.clone()),
+        restarts: container.restart.map_or(0, |restart| restart.count),
+        text: format!("{} {fault}", container.name),
+    }
 }
 
-fn describe_restart(restart: Restart) -> String {
-    let code = restart.exit_code.map(|code| format!(" with code {code}"));
-    format!(
-        "exited{} after {:.1} s and was restarted",
-        code.unwrap_or_default(),
-        restart.ran_for.as_secs_f64()
-    )
+fn restart_loop(container: &DeployedContainer) -> Difference {
+    let restart @ Restart { last_run, .. } = container.restart.unwrap_or_default();
+    let exit = match last_run.exit_code {
+        Some(code) => describe_exit(code, last_run.is_out_of_memory),
+        None => "exited".to_owned(),
+    };
+    let seconds = restart.ran_for().as_secs_f64();
+    let fault = format!("{exit} after {seconds:.1} s and was restarted");
+    difference(container, DifferenceKind::Restarting, &fault)
 }

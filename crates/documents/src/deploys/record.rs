@@ -6,8 +6,11 @@ use catalog::{Status, Timestamp};
 use discovery::docker::deployed::{DeployedContainer, RunState};
 use serde::{Deserialize, Serialize};
 
-use super::types::{DeployEvent, DeployGoal, ProjectRevision, ServiceGoal};
-use crate::words::DeployProgress;
+use super::{
+    baseline::Baseline,
+    types::{DeployEvent, DeployGoal, ProjectHosts, ProjectRevision, ServiceGoal},
+};
+use crate::words::{Behaviour, DeployProgress};
 
 /// An entry of `deploys.json`. Version 0.6.0 has the first four keys, which describe the last deploy that finished.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -23,6 +26,9 @@ pub struct DeployRecord {
     /// The members that took part.
     #[serde(default)]
     pub hosts: Vec<String>,
+    /// See [`ProjectHosts::current`].
+    #[serde(default)]
+    current_hosts: Option<BTreeSet<String>>,
     /// Whether the project has had a container since the deploy began.
     #[serde(default)]
     pub had_containers: bool,
@@ -41,6 +47,9 @@ pub(super) struct DesiredService {
     pub(super) existing: BTreeSet<String>,
     pub(super) progress: DeployProgress,
     pub(super) was_serving: bool,
+    pub(super) baseline: Baseline,
+    /// Whether no deploy of it has succeeded since the baseline was taken.
+    pub(super) is_unproven: bool,
     /// The images with which it passed. Any other has come by plain Compose, and has no known revision.
     images: BTreeSet<String>,
     /// Whether the agent's check succeeded then. A deploy accepts some workers whose default check fails.
@@ -64,10 +73,40 @@ impl DesiredService {
         self.passes_check |= containers
             .iter()
             .any(|own| own.instance == Some(Status::Alive));
-        self.has_finished = !containers.is_empty()
+        // A busy engine lists a container as running for seconds after its exit.
+        self.has_finished |= !containers.is_empty()
             && containers
                 .iter()
                 .all(|own| own.state == RunState::Stopped(Some(0)));
+    }
+
+    /// Returns the baseline for the deploy after this one, whose goal and revision these are.
+    fn next_baseline(
+        &self,
+        goal: &ServiceGoal,
+        revision: &ProjectRevision,
+        containers: &[&DeployedContainer],
+    ) -> Baseline {
+        let is_replaced = !goal.outdated.is_empty();
+        // The repetition of a failed deploy must not take that failure for the norm.
+        if self.is_unproven && !is_replaced && !revision.differs_from(&self.revision) {
+            return self.baseline.clone();
+        }
+        let mut containers = containers.to_vec();
+        containers.sort_by_key(|container| container.is_stopped());
+        containers.truncate(goal.replicas);
+        let observed = match containers.first() {
+            _ if containers.iter().any(|own| self.is_failing(own)) => Behaviour::Failing.into(),
+            Some(first) => {
+                let restarted = containers.iter().find(|own| own.restart.is_some());
+                self.baseline.observe(restarted.unwrap_or(first))
+            }
+            None => Behaviour::Absent.into(),
+        };
+        Baseline {
+            is_replaced,
+            ..observed
+        }
     }
 }
 
@@ -90,6 +129,7 @@ impl DeployRecord {
             images: Vec::new(),
             revision: ProjectRevision::default(),
             hosts: Vec::new(),
+            current_hosts: None,
             had_containers: false,
             services: BTreeMap::new(),
         }
@@ -97,6 +137,14 @@ impl DeployRecord {
 
     pub fn has_services(&self) -> bool {
         !self.services.is_empty()
+    }
+
+    pub fn project_hosts(&self) -> ProjectHosts {
+        ProjectHosts {
+            project: self.project.clone(),
+            of_last_deploy: self.hosts.clone(),
+            current: self.current_hosts.clone(),
+        }
     }
 
     /// `containers` are those that the project has now.
@@ -134,8 +182,19 @@ impl DeployRecord {
                     .filter(|own| !own.is_stopped() && !own.service.is_empty());
                 self.images = running.map(|own| own.image.clone()).collect();
             }
+            DeployEvent::Succeeded { covers_all_hosts } => {
+                for service in self.services.values_mut() {
+                    service.is_unproven &= service.progress == DeployProgress::Excluded;
+                }
+                if covers_all_hosts {
+                    self.current_hosts = Some(self.hosts.iter().cloned().collect());
+                }
+            }
             DeployEvent::Failed => {}
-            DeployEvent::Withdrawn => self.services.clear(),
+            DeployEvent::Withdrawn => {
+                self.services.clear();
+                self.hosts.clear();
+            }
         }
         self.had_containers |= !containers.is_empty();
     }
@@ -152,6 +211,9 @@ impl DeployRecord {
         if let Some(revision) = goal.revision {
             self.revision = revision;
         }
+        if let Some(current) = &mut self.current_hosts {
+            current.extend(goal.hosts.iter().cloned());
+        }
         self.hosts = goal.hosts;
         self.had_containers = false;
         self.services
@@ -159,7 +221,9 @@ impl DeployRecord {
         for service in self.services.values_mut() {
             service.progress = DeployProgress::Excluded;
         }
+        let unknown = DesiredService::default();
         for (name, goal) in goal.services {
+            let earlier = self.services.get(&name).unwrap_or(&unknown);
             let own = of_service(containers, &name);
             let outdated = own.iter().filter(|own| goal.outdated.contains(&own.id));
             let old = outdated.min_by_key(|old| old.is_stopped());
@@ -171,6 +235,8 @@ impl DeployRecord {
                 was_serving: own.iter().any(|own| {
                     own.state == RunState::Running && own.instance != Some(Status::Unhealthy)
                 }),
+                baseline: earlier.next_baseline(&goal, &self.revision, &own),
+                is_unproven: true,
                 goal,
                 ..DesiredService::default()
             };

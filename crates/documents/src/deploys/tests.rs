@@ -2,8 +2,10 @@ use std::time::Duration;
 
 use catalog::{Status, Timestamp};
 use discovery::docker::deployed::{DeployedContainer, Restart, RunState};
+use docker::LastRun;
 
 use super::*;
+use crate::Behaviour;
 
 fn container(id: &str, state: RunState) -> DeployedContainer {
     DeployedContainer {
@@ -84,31 +86,192 @@ fn stopped_worker_differs_unless_it_finished_by_itself() {
     );
 }
 
+/// The container `a`, `uptime` seconds after a run of `ran_for` seconds that ended with this exit code.
+fn restarted(exit_code: i64, ran_for: u64, uptime: u64) -> DeployedContainer {
+    DeployedContainer {
+        restart: Some(Restart {
+            count: 1,
+            last_run: run(exit_code, ran_for),
+        }),
+        uptime: Duration::from_secs(uptime),
+        ..container("a", RunState::Running)
+    }
+}
+
+fn run(exit_code: i64, seconds: u64) -> LastRun {
+    LastRun {
+        exit_code: Some(exit_code),
+        duration: Some(Duration::from_secs(seconds)),
+        ..LastRun::default()
+    }
+}
+
 #[test]
 fn restarted_container_differs_until_it_gets_past_its_crash() {
-    for (was_clean, ran_for, uptime, differs) in [
-        (false, 8, 7, true),
-        (false, 8, 13, false),
-        (false, 3600, 0, false),
-        (true, 8, 0, false),
+    for (exit_code, ran_for, uptime, differs) in [
+        (1, 8, 7, true),
+        (1, 8, 13, false),
+        (1, 3600, 0, false),
+        (0, 8, 0, false),
     ] {
-        let [ran_for, uptime] = [ran_for, uptime].map(Duration::from_secs);
-        let restart = Some(Restart {
-            was_clean,
-            ran_for,
-            uptime,
-            ..Restart::default()
-        });
-        let restarted = DeployedContainer {
-            restart,
-            ..container("a", RunState::Running)
+        let restarted = [restarted(exit_code, ran_for, uptime)];
+        let text = difference(&deployed(), &restarted);
+        assert_eq!(!text.is_empty(), differs, "{restarted:?}");
+    }
+}
+
+#[test]
+fn lack_of_memory_is_named() {
+    let mut looping = restarted(137, 3, 0);
+    looping.restart.as_mut().unwrap().last_run.is_out_of_memory = true;
+    assert_eq!(
+        difference(&deployed(), &[looping]),
+        "a exited with code 137 (out of memory) after 3.0 s and was restarted"
+    );
+    let stopped = DeployedContainer {
+        is_out_of_memory: true,
+        ..container("a", RunState::Stopped(Some(137)))
+    };
+    assert_eq!(
+        difference(&deployed(), &[stopped]),
+        "a exited with code 137 (out of memory)"
+    );
+}
+
+#[test]
+fn exit_with_zero_is_judged_by_how_the_service_ran_before() {
+    use Behaviour::{Absent, Failing, Recycling, Steady};
+    use ExitVerdict::{Crash, Expected, Suspicious};
+    // The verdicts are those for a replaced server, an unchanged server, and a replaced service without a port.
+    for (behaviour, run_seconds, seconds, verdicts) in [
+        (Steady, 0, 0, [Crash, Crash, Crash]),
+        (Steady, 0, 2, [Crash, Suspicious, Suspicious]),
+        (Steady, 0, 28, [Crash, Suspicious, Suspicious]),
+        (Steady, 0, 3600, [Crash, Expected, Expected]),
+        (Recycling, 28, 28, [Expected, Expected, Expected]),
+        (Recycling, 2, 2, [Suspicious, Suspicious, Expected]),
+        (Recycling, 3600, 2, [Crash, Suspicious, Suspicious]),
+        (Recycling, 3600, 28, [Suspicious, Suspicious, Suspicious]),
+        (Absent, 0, 2, [Crash, Crash, Expected]),
+        (Absent, 0, 28, [Suspicious, Suspicious, Expected]),
+        (Failing, 0, 2, [Crash, Crash, Suspicious]),
+    ] {
+        let judge = |(is_replaced, has_port), exit_code| {
+            let baseline = Baseline {
+                behaviour: behaviour.clone(),
+                run_seconds,
+                is_replaced,
+            };
+            baseline.judge(&run(exit_code, seconds), has_port)
         };
+        let services = [(true, true), (false, true), (true, false)];
+        let case = format!("{behaviour} {run_seconds} {seconds}");
         assert_eq!(
-            !difference(&deployed(), &[restarted]).is_empty(),
-            differs,
-            "{restart:?}"
+            services.map(|service| judge(service, 0)),
+            verdicts,
+            "{case}"
+        );
+        assert_eq!(
+            services.map(|service| judge(service, 1)),
+            [Crash; 3],
+            "{case}"
         );
     }
+}
+
+const SUCCEEDED: DeployEvent = DeployEvent::Succeeded {
+    covers_all_hosts: true,
+};
+
+/// Begins a deploy beside this container, and returns the service's behaviour before it.
+fn behaviour_before(
+    record: &mut DeployRecord,
+    event: DeployEvent,
+    container: DeployedContainer,
+) -> Behaviour {
+    let containers = [container];
+    record.apply(event, &containers, Timestamp::EPOCH);
+    let status = record.compare("n1", &containers, true).remove(0);
+    status.baseline.behaviour
+}
+
+#[test]
+fn deploy_notes_how_the_service_runs() {
+    let stopped = |code| container("a", RunState::Stopped(Some(code)));
+    for (container, expected) in [
+        (container("a", RunState::Running), Behaviour::Steady),
+        (restarted(1, 8, 600), Behaviour::Steady),
+        (restarted(0, 28, 4), Behaviour::Recycling),
+        (restarted(0, 3600, 600), Behaviour::Recycling),
+        (restarted(1, 8, 4), Behaviour::Failing),
+        (container("a", RunState::Unhealthy), Behaviour::Failing),
+        (stopped(1), Behaviour::Failing),
+        (stopped(143), Behaviour::Absent),
+    ] {
+        let mut record = deployed();
+        record.apply(SUCCEEDED, &[], Timestamp::EPOCH);
+        let behaviour = behaviour_before(&mut record, began("one", &[]), container.clone());
+        assert_eq!(behaviour, expected, "{container:?}");
+    }
+}
+
+#[test]
+fn repeated_deploy_does_not_count_its_own_failure_as_an_earlier_one() {
+    let mut record = deployed();
+    let steady = container("old", RunState::Running);
+    behaviour_before(&mut record, began("two", &["old"]), steady);
+    for (commit, expected) in [("two", Behaviour::Steady), ("three", Behaviour::Failing)] {
+        let behaviour = behaviour_before(&mut record, began(commit, &[]), restarted(1, 8, 4));
+        assert_eq!(behaviour, expected);
+    }
+}
+
+#[test]
+fn new_exits_with_zero_cause_a_warning_until_a_steady_run_or_the_next_deploy() {
+    let mut record = deployed();
+    let steady = container("old", RunState::Running);
+    behaviour_before(&mut record, began("two", &["old"]), steady);
+    record.apply(SUCCEEDED, &[], Timestamp::EPOCH);
+    let warns = |record: &DeployRecord, uptime| {
+        let status = &record.compare("n1", &[restarted(0, 2, uptime)], false)[0];
+        assert!(status.difference.is_none());
+        status.warning.is_some()
+    };
+    assert!(warns(&record, 1) && !warns(&record, 5));
+    let in_backoff = DeployedContainer {
+        state: RunState::Restarting,
+        ..restarted(0, 2, 50)
+    };
+    behaviour_before(&mut record, began("two", &[]), in_backoff);
+    assert!(!warns(&record, 1));
+}
+
+#[test]
+fn recycling_service_is_remembered_until_a_container_outlasts_its_runs() {
+    let mut record = deployed();
+    behaviour_before(&mut record, began("two", &["a"]), restarted(0, 28, 4));
+    for (uptime, expected) in [(10, Behaviour::Recycling), (60, Behaviour::Steady)] {
+        let fresh = DeployedContainer {
+            uptime: Duration::from_secs(uptime),
+            ..container("b", RunState::Running)
+        };
+        let behaviour = behaviour_before(&mut record, began("three", &["b"]), fresh);
+        assert_eq!(behaviour, expected);
+    }
+}
+
+#[test]
+fn finished_service_stays_so_although_a_listing_shows_it_running() {
+    let mut record = deployed();
+    assert!(record.note_finished("shop/worker"));
+    let passed = DeployEvent::Passed {
+        services: vec!["worker".into()],
+        error_limit: None,
+    };
+    let stale = [container("a", RunState::Running)];
+    record.apply(passed, &stale, Timestamp::EPOCH);
+    let stopped = [container("a", RunState::Stopped(Some(0)))];
+    assert_eq!(difference(&record, &stopped), "");
 }
 
 #[test]

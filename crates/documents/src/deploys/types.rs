@@ -8,9 +8,9 @@ use std::{
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
+use super::baseline::Baseline;
 use crate::words::{DeployProgress, DifferenceKind};
 
-/// The end of a commit whose checkout has changes.
 /// Follows the commit of a checkout with changes.
 pub const DIRTY: &str = "-dirty";
 
@@ -72,6 +72,11 @@ pub enum DeployEvent {
     },
     /// All steps of a deploy of the whole project have succeeded.
     Finished,
+    /// The last check has passed, or the project has been taken down.
+    Succeeded {
+        /// Whether the command has reached every host of the project, so that any other is no longer one.
+        covers_all_hosts: bool,
+    },
     /// A step failed. The goal stays, and the agent notes whether the project has containers by now.
     Failed,
     /// Nothing has to run any more: the project was taken down, or left to plain Compose.
@@ -135,9 +140,12 @@ pub struct ServiceStatus {
     pub is_deploying: bool,
     /// Whether it worked when that deploy began.
     pub was_serving: bool,
+    pub baseline: Baseline,
     pub containers: Vec<ContainerStatus>,
     /// Null if it runs as it should.
     pub difference: Option<Difference>,
+    /// A possible difference, which fails no deploy: a container exits with 0 and is restarted, unlike before.
+    pub warning: Option<Difference>,
     /// The calls of its new containers in the last minute; null if they are not judged.
     pub calls: Option<CallCount>,
 }
@@ -159,6 +167,25 @@ impl ServiceStatus {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
+
+    /// The lasting difference, or else the warning.
+    pub fn reported_difference(&self) -> Option<&Difference> {
+        match self.difference {
+            Some(_) => self.lasting_difference(),
+            None => self.warning.as_ref(),
+        }
+    }
+}
+
+/// The hosts of a project, as one of them knows them.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ProjectHosts {
+    pub project: String,
+    /// The members that took part in this host's last deploy.
+    pub of_last_deploy: Vec<String>,
+    /// Those of the last successful `up` or `down` that reached all hosts, and of all deploys since. `None` before the first.
+    pub current: Option<BTreeSet<String>>,
 }
 
 /// A container of a service.

@@ -126,6 +126,7 @@ pub enum Request {
     RecordSuccess {
         deploy: PastDeploy,
         is_complete: bool,
+        covers_all_hosts: bool,
     },
 }
 

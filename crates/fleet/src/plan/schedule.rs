@@ -21,7 +21,7 @@ use super::{
 };
 use crate::messages::Service;
 
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub enum RunStep {
     Copy(InputCopy),
     Move(Move),

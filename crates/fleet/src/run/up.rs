@@ -5,7 +5,7 @@ use compose::{
     rules::verification::Scope,
 };
 use documents::deploys::ProjectRevision;
-use problem::{Code, Error, Problem};
+use problem::{Code, Error, Exit, Problem};
 
 use super::{
     hosts::{Hosts, with_host},
@@ -17,6 +17,7 @@ use crate::{
     messages::{Request, Revision},
     plan::{
         Joining, RunStep, UpOptions,
+        already_failing::AlreadyFailing,
         moves::{image_warnings, redirections},
         rollback::FailedRun,
         versions::Versions,
@@ -115,7 +116,7 @@ pub fn join(
 }
 
 /// Runs the steps, and checks their result. If one fails, its host rolls it back, and this function rolls back the unconfirmed
-/// moves.
+/// moves. The failure of a service that was already failing is returned only after the steps of the others.
 pub fn run(
     hosts: &mut Hosts,
     RunPlan {
@@ -127,24 +128,61 @@ pub fn run(
     options: &UpOptions,
 ) -> Result<(), Error> {
     verify::begin(hosts, revision)?;
+    let mut failing = AlreadyFailing::new(&verify::statuses_now(hosts)?, steps);
+    let deferred = run_steps(hosts, &failing.isolate(steps), &mut failing, options)?;
+    if deferred.is_none() && options.services.is_empty() {
+        finish(hosts, options)?;
+    }
+    if !failing.is_empty() {
+        // The others get their whole timeout, so that the summary can speak for them.
+        verify::require(hosts, Scope::Placed, options)?;
+    }
+    let outcome = deferred.map_or_else(|| verify::require(hosts, Scope::All, options), Err);
+    if let Err(error) = outcome {
+        let statuses = verify::statuses(&hosts.facts);
+        if error.exit == Exit::Unhealthy && failing.are_others_deployed(&statuses) {
+            return Err(error.with_outcome("the other services were deployed"));
+        }
+        return Err(error);
+    }
+    verify::show_warnings(hosts);
+    record_success(hosts, versions, options);
+    Ok(())
+}
+
+/// Returns the last failure of a service that was already failing, which stops no other step.
+fn run_steps(
+    hosts: &mut Hosts,
+    steps: &[RunStep],
+    failing: &mut AlreadyFailing,
+    options: &UpOptions,
+) -> Result<Option<Error>, Error> {
+    let mut deferred: Option<Error> = None;
     for (position, step) in steps.iter().enumerate() {
+        if failing.skips(step) {
+            continue;
+        }
         let checked =
             scope_before(step).map_or(Ok(()), |scope| verify::require(hosts, scope, options));
         let failed = checked.is_ok().then_some(step);
-        if let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) {
-            let run = FailedRun {
-                completed: &steps[..position],
-                failed,
-            };
-            return Err(error.with_outcome(&moves::roll_back(hosts, &run, options).join("; ")));
+        let Err(error) = checked.and_then(|()| run_step(hosts, step, options)) else {
+            continue;
+        };
+        // The command returns one error, and prints the others.
+        if let Some(earlier) = deferred.take() {
+            (hosts.reporter.problems)(&[*earlier.problem]);
         }
+        if failed.is_some() && error.exit == Exit::Unhealthy && failing.give_up(step) {
+            deferred = Some(error);
+            continue;
+        }
+        let run = FailedRun {
+            completed: &steps[..position],
+            failed,
+        };
+        return Err(error.with_outcome(&moves::roll_back(hosts, &run, options).join("; ")));
     }
-    if options.services.is_empty() {
-        finish(hosts, options)?;
-    }
-    verify::require(hosts, Scope::All, options)?;
-    record_success(hosts, versions, options);
-    Ok(())
+    Ok(deferred)
 }
 
 /// The deploy has succeeded, so a failure here is only a warning.
@@ -152,6 +190,7 @@ fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
     let request = || Request::RecordSuccess {
         deploy: versions.this_deploy.clone(),
         is_complete: options.services.is_empty() && options.skip.is_empty(),
+        covers_all_hosts: options.skip.is_empty(),
     };
     let recent = (0..hosts.facts.len())
         .filter(|host| hosts.facts[*host].description.revision >= Revision::V0_8);

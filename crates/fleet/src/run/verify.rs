@@ -4,7 +4,9 @@
 
 use std::{thread, time::Instant};
 
-use compose::rules::verification::{self, Scope, Verification, add_other_failures};
+use compose::rules::verification::{
+    self, FailedContainer, Scope, Verification, add_other_failures,
+};
 use documents::deploys::{ProjectRevision, ServiceStatus};
 use problem::Error;
 use serde::de::DeserializeOwned;
@@ -37,8 +39,7 @@ pub(super) fn require(
     let mut verification = Verification::new(scope, options.deploy.timeout);
     let (began, mut awaited) = (Instant::now(), None);
     loop {
-        compare(hosts)?;
-        let statuses = statuses(&hosts.facts);
+        let statuses = statuses_now(hosts)?;
         let Some(doubt) = verification.judge(&statuses, began.elapsed())? else {
             break;
         };
@@ -68,20 +69,38 @@ pub fn explain(hosts: &mut Hosts, error: &mut Error) {
     // The summary has the hosts that still answer.
     let _ = compare(hosts);
     for container in add_other_failures(error, &statuses(&hosts.facts)) {
-        let mut all = hosts.facts.iter().zip(&mut hosts.sessions);
-        if let Some((host, session)) = all.find(|(host, _)| host.description.name == container.host)
-        {
-            let lines: Vec<String> = session
-                .ask(&Request::LastLines(container.id.to_owned()))
-                .unwrap_or_default();
-            for line in lines {
-                (hosts.reporter.line)(&host.destination, &format!("  {} | {line}", container.name));
-            }
+        show_log(hosts, &container);
+    }
+}
+
+/// Prints the warnings of the last comparison, each after the log of its container.
+pub(super) fn show_warnings(hosts: &mut Hosts) {
+    for (warning, container) in verification::warnings(&statuses(&hosts.facts)) {
+        show_log(hosts, &container);
+        (hosts.reporter.problems)(&[warning]);
+    }
+}
+
+fn show_log(hosts: &mut Hosts, container: &FailedContainer<'_>) {
+    let mut all = hosts.facts.iter().zip(&mut hosts.sessions);
+    if let Some((host, session)) = all.find(|(host, _)| host.description.name == container.host) {
+        let lines: Vec<String> = session
+            .ask(&Request::LastLines(container.id.to_owned()))
+            .unwrap_or_default();
+        for line in lines {
+            (hosts.reporter.line)(&host.destination, &format!("  {} | {line}", container.name));
         }
     }
 }
 
-fn statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
+/// Asks all hosts for a new comparison.
+pub(super) fn statuses_now(hosts: &mut Hosts) -> Result<Vec<ServiceStatus>, Error> {
+    compare(hosts)?;
+    Ok(statuses(&hosts.facts))
+}
+
+/// The results of the last comparison.
+pub(super) fn statuses(hosts: &[Host]) -> Vec<ServiceStatus> {
     hosts
         .iter()
         .flat_map(|host| host.statuses.clone())

@@ -294,6 +294,19 @@ impl Deployment {
         }
         Ok(())
     }
+
+    /// Tells the agent that the deploy has passed its last check.
+    pub(super) async fn note_success(
+        &self,
+        machine: &Machine<impl Member>,
+        covers_all_hosts: bool,
+    ) {
+        if self.is_tracked {
+            let event = DeployEvent::Succeeded { covers_all_hosts };
+            let project = &machine.opening.project;
+            machine.agent.note_deploy(project, event).await;
+        }
+    }
 }
 
 impl Drop for Deployment {

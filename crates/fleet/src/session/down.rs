@@ -115,10 +115,14 @@ impl Down {
     }
 
     pub(super) async fn finish(&self, machine: &Machine<impl Member>) -> Result<(), Error> {
-        machine
-            .agent
-            .note_deploy(&machine.opening.project, DeployEvent::Withdrawn)
-            .await;
+        // A skipped host has no part in the project either now.
+        let succeeded = DeployEvent::Succeeded {
+            covers_all_hosts: true,
+        };
+        for event in [DeployEvent::Withdrawn, succeeded] {
+            let project = &machine.opening.project;
+            machine.agent.note_deploy(project, event).await;
+        }
         self.removal.finish().await?;
         let released = snapshots::release_images(&machine.docker).await;
         machine.console.warn_if_failed(released);

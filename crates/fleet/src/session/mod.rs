@@ -170,7 +170,12 @@ impl State {
             Request::RecordSuccess {
                 deploy,
                 is_complete,
-            } => history::record_success(&deployment?.upload, deploy, is_complete)?,
+                covers_all_hosts,
+            } => {
+                let deployment = deployment?;
+                deployment.note_success(machine, covers_all_hosts).await;
+                history::record_success(&deployment.upload, deploy, is_complete)?;
+            }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
             Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),
             Request::Receive(mount) => {

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use compose::{
-    engine::{self, Store, describe_all, list_volumes, project_label, run_stop_hooks},
+    engine::{self, Store, describe_all, forwarder, list_volumes, project_label, run_stop_hooks},
     errors::Context as _,
     project::{LocalContainer, MountRecord, MountSource, Project, SavedContainer},
     rules::teardown::{Declarations, Reason, Verdict, VolumeFacts, judge},
@@ -98,6 +98,11 @@ impl Removal {
             for mount in description.mounts() {
                 removal.add_mount(&container.service, &mount.destination, &mount.name);
             }
+            removal.add_container(container);
+        }
+        for description in forwarder::of_project(docker, name).await? {
+            let mut container = LocalContainer::new(name, &description);
+            container.is_stand_in = true;
             removal.add_container(container);
         }
         let removed = placement

@@ -40,17 +40,17 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         outcome
     }
 
-    /// Records the addresses that the direct services have among these containers.
+    /// Records the addresses that the services have among these containers.
     pub(super) fn record_addresses(&self, containers: &[LocalContainer]) {
         let mut present = BTreeMap::<_, Vec<IpAddr>>::new();
         for container in containers {
-            if container.is_up() && self.release.has_direct_callers(&container.service) {
+            if container.is_up() && self.release.keeps_addresses(&container.service) {
                 let addresses = present.entry(container.service.clone()).or_default();
                 addresses.extend(&container.addresses);
             }
         }
         let recorded = &mut self.record().addresses;
-        recorded.retain(|name, _| self.release.has_direct_callers(name));
+        recorded.retain(|name, _| self.release.keeps_addresses(name));
         recorded.extend(present);
     }
 
@@ -98,7 +98,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 let Some(network) = &shared.bridge else {
                     continue;
                 };
-                for address in &shared.addresses {
+                for address in shared.addresses.iter().chain(&shared.temporary_addresses) {
                     if !is_fixed(address) {
                         known.entry(network.clone()).or_default().insert(*address);
                     }

@@ -2,7 +2,9 @@
 
 use std::time::Duration;
 
+use discovery::describe_exit;
 use docker::{ContainerState, HealthState};
+use documents::deploys::ExitVerdict;
 use host::text::{counted, values::print_duration};
 use problem::{Error, Exit, Problem};
 use tokio::time::{Instant, timeout};
@@ -25,7 +27,7 @@ const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 /// The symptoms that a container may have before it is healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Patience {
-    /// It replaces one that has worked, so it must not end.
+    /// It replaces one that has worked, so it must not crash.
     None,
     /// It may end and be restarted, as a program does whose database is not there yet.
     Restarts,
@@ -153,6 +155,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             match self.symptom(earlier, container, patience).await {
                 None => {}
                 Some(symptom @ Symptom::Final(_)) => return Some((container.clone(), symptom)),
+                // After each batch, it is new to its checks again.
+                Some(_) if self.is_restart_tolerated(container) => {}
                 Some(symptom) => pending = Some((container.clone(), symptom)),
             }
         }
@@ -165,10 +169,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         container: &LocalContainer,
         patience: Patience,
     ) -> Option<Symptom> {
-        if let Some(reason) = end_of(earlier, container) {
-            if self.restarts_on_purpose(container).await {
-                return None;
-            }
+        if has_exited(earlier, container) {
+            let reason = self.crash(container).await?;
             // The successor of a renamed service replaces one that has worked, and that is down meanwhile.
             let is_successor = !self.is_outdated(container)
                 && self
@@ -198,7 +200,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 } else {
                     output
                 };
-                return Some(Symptom::Final(format!("its health check failed: {output}")));
+                let reason = format!("its health check failed: {output}");
+                // A container that has passed an earlier deploy may only be busy.
+                let has_passed = !self.is_outdated(container)
+                    && !self.release.is_new(container)
+                    && !self.record().unfinished.contains_key(&container.service);
+                return Some(if has_passed {
+                    Symptom::Pending(reason)
+                } else {
+                    Symptom::Final(reason)
+                });
             }
             HealthState::Starting => {
                 return Some(Symptom::Pending(
@@ -271,8 +282,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     pub(super) async fn require_running(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let present = self.refresh(containers).await?;
         for (earlier, container) in containers.iter().zip(&present) {
-            if let Some(reason) = end_of(earlier, container)
-                && !self.restarts_on_purpose(container).await
+            if has_exited(earlier, container)
+                && let Some(reason) = self.crash(container).await
             {
                 return Err(self.fail_with_logs(container, &reason).await);
             }
@@ -289,11 +300,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut containers = self.containers(&awaited).await?;
         containers.retain(|container| !container.health.is_good());
         let subject = self.release.subject(services);
-        let limit = self.changes().options.timeout.unwrap_or(DEPENDENCY_TIMEOUT);
-        let deadline = Instant::now() + limit;
+        let (began, timeout) = (Instant::now(), self.changes().options.timeout);
         for container in containers {
+            let is_failing = container.health == HealthState::Unhealthy && !container.is_stand_in;
+            let limit = timeout.unwrap_or(if is_failing {
+                TIMEOUT
+            } else {
+                DEPENDENCY_TIMEOUT
+            });
             self.begin(&subject, &format!("wait for {}", container.service));
-            if self.await_dependency(&container.id, deadline).await? {
+            if self.await_dependency(&container.id, began + limit).await? {
                 continue;
             }
             let limit = print_duration(limit);
@@ -379,12 +395,38 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.rollout.progress.show_log(name, &lines);
     }
 
-    /// Many workers exit after some time or some jobs, and rely on their restart policy.
-    async fn restarts_on_purpose(&self, container: &LocalContainer) -> bool {
-        container.is_running
-            && container.restarts > 0
-            && self.required_ports(container).is_nothing()
-            && self.engine.has_exited_cleanly(&container.id).await
+    fn is_restart_tolerated(&self, container: &LocalContainer) -> bool {
+        let restart = (container.id.clone(), container.restarts);
+        self.changes().tolerated_restarts.contains(&restart)
+    }
+
+    /// Describes the last exit of a container; `None` if Docker restarts it and that exit is no crash.
+    async fn crash(&self, container: &LocalContainer) -> Option<String> {
+        let (code, is_out_of_memory) = (container.exit_code, container.is_out_of_memory);
+        let stopped = format!("the container {}", describe_exit(code, is_out_of_memory));
+        if !container.is_running {
+            return Some(stopped);
+        }
+        // Health checks push the exit out of Docker's events while the watch goes on.
+        if self.is_restart_tolerated(container) {
+            return None;
+        }
+        let last_run = self.engine.last_run(&container.id).await;
+        let has_port = !self.required_ports(container).is_nothing();
+        let baseline = self.baseline(&container.service).await;
+        if baseline.judge(&last_run, has_port) != ExitVerdict::Crash {
+            let restart = (container.id.clone(), container.restarts);
+            self.changes_mut().tolerated_restarts.insert(restart);
+            return None;
+        }
+        if !container.is_up() {
+            return Some(stopped);
+        }
+        let exit = last_run.exit_code.map_or_else(
+            || "exited".to_owned(),
+            |code| describe_exit(code, last_run.is_out_of_memory),
+        );
+        Some(format!("the container {exit}, and Docker restarted it"))
     }
 }
 
@@ -392,14 +434,7 @@ fn absence_of(service: &str) -> String {
     format!("no reachable host has a healthy {service}")
 }
 
-/// Says how a container has ended since an earlier poll; `None` if it has not.
-fn end_of(earlier: &LocalContainer, container: &LocalContainer) -> Option<String> {
-    if !container.is_up() {
-        return Some(format!(
-            "the container exited with code {}",
-            container.exit_code
-        ));
-    }
-    (container.restarts > earlier.restarts)
-        .then(|| "the container exited, and Docker restarted it".to_owned())
+/// Whether a container has exited since an earlier poll.
+fn has_exited(earlier: &LocalContainer, container: &LocalContainer) -> bool {
+    !container.is_up() || container.restarts > earlier.restarts
 }

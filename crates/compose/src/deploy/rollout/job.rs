@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use discovery::describe_exit;
 use docker::ContainerState;
 use problem::Error;
 use tokio::time::Instant;
@@ -33,11 +34,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         };
         // The old containers may mount them too.
         self.tolerate(self.engine.change_files(&[job], Event::Rollback));
+        let exit = describe_exit(failed.exit_code, failed.is_out_of_memory);
         let mut error = self
-            .fail_with_logs(
-                failed,
-                &format!("the container exited with code {}", failed.exit_code),
-            )
+            .fail_with_logs(failed, &format!("the container {exit}"))
             .await;
         error.problem.remedy =
             "the deploy cannot continue until this job succeeds; see its log above".to_owned();

@@ -1,10 +1,12 @@
 //! The execution of the steps.
 //!
 //! Each step is a `task`, or one for each service that it replaces. `replacement` and `job` have their sequences. Old containers
-//! go and return only through `rollback`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and `routing` has the
-//! requests to the agent. `verify` checks the services that have already passed, and `newcomers` those that come from other hosts.
+//! go and return only through `rollback`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and
+//! `forwarding` keeps their temporary ones. `routing` has the requests to the agent.
+//! `verify` checks the services that have already passed, and `newcomers` those that come from other hosts.
 
 mod addresses;
+mod forwarding;
 mod health;
 mod job;
 mod newcomers;
@@ -66,6 +68,7 @@ impl<E: Engine, A: Agent> Rollout<'_, E, A> {
             }
             Err(error) => {
                 let error = Box::pin(task.withdraw_newcomers(error)).await;
+                task.record_portless_starts().await;
                 Err(Box::pin(task.restore_orphans(error)).await)
             }
         };
@@ -141,6 +144,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
         self.engine.change_files(services, Event::Start)?;
         let started = self.engine.up(services, existing).await;
+        for name in services {
+            self.tolerate(self.keep_names(name).await);
+        }
         started.map_err(|error| error.with_exit(Exit::Unhealthy))
     }
 

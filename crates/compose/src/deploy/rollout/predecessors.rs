@@ -1,6 +1,6 @@
 //! The keeping of the [`Record`]. A step is recorded before it touches a container.
 
-use std::cell::RefMut;
+use std::{cell::RefMut, net::SocketAddr};
 
 use problem::Error;
 
@@ -68,6 +68,11 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                         .unfinished
                         .entry((*name).to_owned())
                         .or_default();
+                    // The deploy may fail on another host before it checks this service. The agent corrects the
+                    // record as soon as the container listens.
+                    if self.release.plan.project.may_be_worker(name) {
+                        self.record().ports.entry((*name).to_owned()).or_default();
+                    }
                 }
             }
             Step::Replace(replacements) => {
@@ -75,10 +80,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                     for name in &replacement.services {
                         self.record_predecessors(name).await?;
                         if replacement.strategy == Strategy::ViaTemporary {
-                            let cached = self.changes().cached_addresses(name);
-                            self.record()
-                                .pending_addresses
-                                .insert((*name).to_owned(), cached);
+                            self.record_pending_addresses(name);
                         }
                     }
                 }
@@ -94,6 +96,41 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Step::Retire(_) | Step::Check(_) | Step::Job(_) | Step::Remove { .. } => {}
         }
         self.store_record().await
+    }
+
+    /// Records the services that a failed run has started for the first time, and that listen nowhere. The agent would otherwise
+    /// check a worker at the ports of its image, and report it as down.
+    pub(super) async fn record_portless_starts(&self) {
+        let unfinished = Vec::from_iter(self.record().unfinished.keys().cloned());
+        for name in unfinished {
+            if self.record().ports.contains_key(&name)
+                || !self.release.declared_ports(&name).is_empty()
+            {
+                continue;
+            }
+            let containers = self.engine.containers(&name).await.unwrap_or_default();
+            let is_idle = |container: &&LocalContainer| {
+                self.engine.listeners(container).is_some_and(|listeners| {
+                    ports::open(&listeners).is_empty()
+                        && at_exposed_port(container, &listeners).is_none()
+                })
+            };
+            if let Some(container) = containers.iter().find(is_idle) {
+                self.record_ports(container, Ports::new());
+            }
+        }
+    }
+
+    fn record_pending_addresses(&self, service: &str) {
+        let cached = self.changes().cached_addresses(service);
+        let mut record = self.record();
+        let earlier = record.pending_addresses.insert(service.to_owned(), cached);
+        let names = record.pending_names.entry(service.to_owned()).or_default();
+        // After an unfinished run, the present containers may be temporary ones.
+        if earlier.is_none() || names.is_empty() {
+            let old = self.release.containers(service);
+            *names = old.map(|old| old.name.clone()).collect();
+        }
     }
 
     /// Makes the old containers of a service its predecessors. Those of an unfinished run stay, unless others work in their place.
@@ -163,9 +200,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 continue;
             };
             let open = ports::open(&listeners);
-            let local = listeners
-                .iter()
-                .find(|listener| container.exposed.contains(&listener.port()));
+            let local = at_exposed_port(container, &listeners);
             if let Some(local) = local.filter(|_| open.is_empty()) {
                 // It is no worker, so the agent goes on checking it.
                 self.warn(&format!(
@@ -232,6 +267,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut record = self.record();
         record.unfinished.clear();
         record.pending_addresses.clear();
+        record.pending_names.clear();
         record
             .ports
             .retain(|name, _| self.release.plan.is_here(name));
@@ -251,4 +287,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
         Ok(())
     }
+}
+
+/// Finds a listener at a port that the container exposes, even one on a loopback address.
+fn at_exposed_port(container: &LocalContainer, listeners: &[SocketAddr]) -> Option<SocketAddr> {
+    let mut listeners = listeners.iter().copied();
+    listeners.find(|listener| container.exposed.contains(&listener.port()))
 }

@@ -18,7 +18,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let name = replacement.services[0];
         self.await_dependencies(&replacement.services).await?;
         self.end(Ending::Done);
-        let attempt = Box::pin(self.attempt(replacement));
+        let attempt = Box::pin(async {
+            let attempt = Box::pin(self.attempt(replacement));
+            if replacement.strategy == Strategy::ViaTemporary {
+                self.forwarding_addresses(name, attempt).await
+            } else {
+                attempt.await
+            }
+        });
         if let Strategy::StopFirst(reason) = replacement.strategy {
             self.announce_stop(name, reason);
         }
@@ -121,6 +128,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let proof = async {
             let started = self.up(services, existing).await;
             let mut new = self.containers(services).await?;
+            self.note_temporary_addresses(&new);
             new.retain(|container| !self.is_outdated(container));
             if let Err(error) = started {
                 // A container cannot join one that has ended, whose own failure says more.
@@ -153,12 +161,13 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let containers = self.engine.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(LocalContainer::is_up);
+        // Compose would start them, and their names are needed.
+        self.remove(&stopped).await?;
         let missing = self.missing_at_cached_addresses(name, &serving);
         if missing == 0 {
+            self.pass_names_on(name, &[], &serving).await;
             return Ok(());
         }
-        // Compose would start them.
-        self.remove(&stopped).await?;
         let Err(error) = self.scale_up(name, &serving, missing).await else {
             return Ok(());
         };
@@ -199,21 +208,39 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         added: &[LocalContainer],
         serving: &[LocalContainer],
     ) {
-        let mut names: Vec<_> = self
-            .release
-            .containers(service)
-            .map(|old| &old.name)
-            .collect();
-        names.retain(|name| {
-            added
-                .iter()
-                .chain(serving)
-                .all(|other| other.name != **name)
-        });
-        names.sort();
-        for (container, name) in added.iter().zip(names) {
+        let names = self.record().pending_names.get(service).cloned();
+        let names = names.unwrap_or_default();
+        let is_vacant = |name: &&String| added.iter().chain(serving).all(|one| one.name != **name);
+        // A container of the first start stays if it has got one of the old addresses.
+        let staying = serving.iter().filter(|one| self.has_cached_address(one));
+        let unnamed = staying
+            .chain(added)
+            .filter(|one| !names.contains(&one.name));
+        for (container, name) in unnamed.zip(names.iter().filter(is_vacant)) {
             self.tolerate(self.engine.rename(&container.id, name).await);
         }
+    }
+
+    /// Compose names a recreated container by its number, which would undo [`Task::pass_names_on`].
+    pub(super) async fn keep_names(&self, service: &str) -> Result<(), Error> {
+        let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
+        let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));
+        let renamed = Vec::from_iter(self.release.containers(service).filter(is_renamed));
+        if renamed.is_empty() || self.release.service(service).container_name.is_some() {
+            return Ok(());
+        }
+        let present = self.engine.containers(service).await?;
+        for old in renamed {
+            let is_successor = |new: &&LocalContainer| {
+                new.number == old.number && stem(&new.name) == stem(&old.name)
+            };
+            if present.iter().all(|other| other.name != old.name)
+                && let Some(successor) = present.iter().find(is_successor)
+            {
+                self.engine.rename(&successor.id, &old.name).await?;
+            }
+        }
+        Ok(())
     }
 
     async fn added_containers(

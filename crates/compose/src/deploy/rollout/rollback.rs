@@ -183,6 +183,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ));
         }
         if !old.iter().any(|old| old.container.service == name) {
+            // Otherwise each attempt to repair it would leave one more container.
+            let (earlier, failed): (Vec<_>, Vec<_>) =
+                others.into_iter().partition(|one| self.is_outdated(one));
+            if starts_first && earlier.iter().any(LocalContainer::is_up) {
+                self.discard(&failed).await?;
+            }
             return Ok(format!(
                 "{name} has no working container to roll back to; deploy a version that works"
             ));
@@ -278,6 +284,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         }
         let mut started = self.restart(&stopped).await?;
+        // It would not become healthy, so a wait would only delay the other services.
+        if self.baseline(&started[0].service).await.was_failing() {
+            return self.resume_traffic(&started).await;
+        }
         match self
             .await_health(&started, Patience::None, self.deadline())
             .await
@@ -291,11 +301,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             }
             Err(error) => return Err(error),
         }
-        for container in &started {
+        self.resume_traffic(&started).await?;
+        self.tolerate_unconfirmed(self.await_routes(&started).await)
+    }
+
+    async fn resume_traffic(&self, containers: &[LocalContainer]) -> Result<(), Error> {
+        for container in containers {
             self.end_own_drain(container).await?;
             self.end_holds(&[&container.service]).await?;
         }
-        self.tolerate_unconfirmed(self.await_routes(&started).await)
+        Ok(())
     }
 
     /// Starts predecessors, and returns their containers.

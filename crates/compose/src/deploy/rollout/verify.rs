@@ -1,6 +1,9 @@
 //! The agent's record of this deploy, and the checks of the services that have already passed.
 
-use documents::deploys::DeployEvent;
+use documents::{
+    Behaviour,
+    deploys::{Baseline, DeployEvent},
+};
 use problem::Error;
 use tokio::time::Instant;
 
@@ -34,11 +37,34 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         .await;
     }
 
+    /// How a service ran before this deploy. Without the agent's record, a predecessor counts as steady.
+    pub(super) async fn baseline(&self, service: &str) -> Baseline {
+        let mut statuses = Vec::new();
+        if self.rollout.is_tracked {
+            let compared = self.agent.compare(&self.release.project.name, false).await;
+            statuses = compared.unwrap_or_default();
+        }
+        let own = statuses.into_iter().find(|own| own.service == service);
+        match own.map(|own| own.baseline) {
+            Some(baseline) if !matches!(baseline.behaviour, Behaviour::Other(_)) => baseline,
+            _ if self.record().predecessors(service).is_empty() => Behaviour::Absent.into(),
+            _ => Baseline {
+                is_replaced: true,
+                ..Behaviour::Steady.into()
+            },
+        }
+    }
+
     /// Ends a run whose steps have succeeded. After a stage, `sidecar up` checks all hosts itself.
     pub(super) async fn conclude(&self) -> Result<(), Error> {
         let Some(stage) = self.changes().stage.clone() else {
             self.note(DeployEvent::Finished).await;
-            return self.verify(Scope::All).await;
+            self.verify(Scope::All).await?;
+            self.note(DeployEvent::Succeeded {
+                covers_all_hosts: false,
+            })
+            .await;
+            return Ok(());
         };
         // A subject may have needed no step after all.
         let passed = stage
@@ -67,7 +93,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             statuses
                 .retain(|status| !asks_peers || status.host != self.release.plan.cluster.hostname);
             let Some(doubt) = verification.judge(&statuses, began.elapsed())? else {
-                return Ok(Some(()));
+                return Ok(Some(statuses));
             };
             if !std::mem::replace(&mut is_waiting, true) {
                 self.begin(
@@ -79,8 +105,14 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Ok(None)
         };
         self.end(Ending::Done);
-        Box::pin(self.wait_until(verification::INTERVAL, verdict)).await?;
+        let statuses = Box::pin(self.wait_until(verification::INTERVAL, verdict)).await?;
         self.end(Ending::Done);
+        if matches!(scope, Scope::All) {
+            for (warning, container) in verification::warnings(&statuses) {
+                self.show_log(container.id, container.name).await;
+                self.warn(&warning.to_string());
+            }
+        }
         Ok(())
     }
 

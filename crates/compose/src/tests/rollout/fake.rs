@@ -11,7 +11,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use docker::ContainerState;
+use docker::{ContainerState, LastRun};
 use documents::{
     Commanded, DeployProgress, DifferenceKind, Instance, Turn, TurnOutcome, WaitOutcome, Waited,
     deploys::{DeployEvent, Difference, ServiceStatus},
@@ -26,6 +26,7 @@ use crate::{
         record::Record,
         snapshots::Snapshot,
     },
+    engine::forwarder::Forwarder,
     files::Event,
     project::{ComposeService, LocalContainer, Project},
 };
@@ -54,6 +55,8 @@ pub(super) struct World {
     pub(super) record: Record,
     pub(super) drained: BTreeSet<String>,
     pub(super) placeholders: BTreeSet<IpAddr>,
+    /// The targets of each forwarder, by its address, which is also its ID.
+    pub(super) forwarders: BTreeMap<IpAddr, Vec<IpAddr>>,
     /// The last change of the mounted files of each service.
     pub(super) files: BTreeMap<String, Event>,
     /// Makes the deploy a stage, during which the new containers of another host exit after so many calls.
@@ -152,6 +155,7 @@ impl World {
         let is_free = |address: &IpAddr| {
             let mut running = self.containers.iter().filter(|other| other.is_up());
             !self.placeholders.contains(address)
+                && !self.forwarders.contains_key(address)
                 && !running.any(|other| other.addresses.contains(address))
         };
         all.find(is_free).unwrap()
@@ -263,7 +267,7 @@ impl<'a> Fake<'a> {
         let service = &self.project.services[name];
         let numbers = present
             .iter()
-            .filter_map(|other| other.name.rsplit('-').next()?.parse::<u32>().ok());
+            .filter_map(|other| other.number.parse::<u32>().ok());
         let number = numbers.max().unwrap_or(0) + 1;
         LocalContainer {
             name: service
@@ -271,6 +275,7 @@ impl<'a> Fake<'a> {
                 .clone()
                 .unwrap_or_else(|| format!("{name}-{number}")),
             service: name.to_owned(),
+            number: number.to_string(),
             image: service.image.clone(),
             has_labels: true,
             exposed: [80].into(),
@@ -306,8 +311,8 @@ impl Engine for Fake<'_> {
             .then(|| ports.iter().map(|port| ([0; 4], *port).into()).collect())
     }
 
-    async fn has_exited_cleanly(&self, _: &str) -> bool {
-        false
+    async fn last_run(&self, _: &str) -> LastRun {
+        LastRun::default()
     }
 
     async fn last_lines(&self, _: &str) -> Vec<String> {
@@ -362,10 +367,11 @@ impl Engine for Fake<'_> {
     }
 
     async fn remove(&self, id: &str) -> Result<(), Error> {
-        self.call("remove")
-            .await?
-            .containers
-            .retain(|container| container.id != id);
+        let mut world = self.call("remove").await?;
+        world.containers.retain(|container| container.id != id);
+        world
+            .forwarders
+            .retain(|address, _| address.to_string() != id);
         Ok(())
     }
 
@@ -441,6 +447,21 @@ impl Engine for Fake<'_> {
 
     async fn vacate(&self, address: IpAddr) {
         self.world.borrow_mut().placeholders.remove(&address);
+    }
+
+    async fn prepare_forwarders(&self) -> Result<(), Error> {
+        self.call("prepare_forwarders").await.map(drop)
+    }
+
+    async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error> {
+        let mut world = self.call("start_forwarder").await?;
+        let address = world.lowest_free_address();
+        world.forwarders.insert(address, forwarder.targets.to_vec());
+        Ok(LocalContainer {
+            id: address.to_string(),
+            addresses: vec![address],
+            ..LocalContainer::default()
+        })
     }
 
     fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error> {

@@ -14,15 +14,14 @@ use docker::{Container, EngineError, short_id};
 use tokio::time::Instant;
 
 use super::{
-    super::{labels, project},
+    super::{
+        labels, project,
+        stop::{KILLED, SIGNAL_CODES},
+    },
     DockerWatcher, SessionEnd,
 };
 use crate::{Crash, Instance, SourceEvent};
 
-/// Exit code of a program that SIGKILL has ended, as the kernel does for lack of memory.
-const KILLED: i64 = 137;
-/// Exit codes of programs that SIGINT, SIGKILL or SIGTERM has ended.
-const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
 /// Time for which the crash of a container with `--rm` is announced, and the maximum number of such crashes.
 const KEPT_FOR: Duration = Duration::from_secs(3600);
 const KEPT_MAX: usize = 256;

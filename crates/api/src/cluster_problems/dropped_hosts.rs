@@ -1,0 +1,122 @@
+//! Hosts that a project no longer uses, although their last deploy still lists services. Pure.
+//!
+//! `sidecar up` and `down` do not contact a host that is missing from `sidecar.yaml`, so only the other hosts of its last deploy can
+//! tell. The rule compares no clocks: if such a host has since completed a command without it, that command was the later one.
+
+use documents::deploys::ServiceStatus;
+
+use super::host_report::HostReport;
+
+/// The reports of some hosts, each with the name of its host.
+pub(super) type Reports<'a> = [(&'a str, &'a HostReport)];
+
+/// Whether the project of a status has dropped its host.
+pub(super) fn is_dropped(status: &ServiceStatus, reports: &Reports<'_>) -> bool {
+    let known_to = |host: &str| {
+        let of_host = reports.iter().filter(|(name, _)| *name == host);
+        let mut projects = of_host.flat_map(|(_, report)| &report.projects);
+        projects.find(|hosts| hosts.project == status.project)
+    };
+    let peers = known_to(&status.host).map_or(&[][..], |own| &own.of_last_deploy);
+    let mut current = peers
+        .iter()
+        .filter_map(|peer| known_to(peer)?.current.as_ref());
+    !status.is_deploying && current.any(|hosts| !hosts.contains(&status.host))
+}
+
+/// Whether a host runs no service of the project of one of its `statuses`.
+pub(super) fn is_idle(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
+    let mut of_project = statuses
+        .iter()
+        .filter(|other| other.project == status.project);
+    of_project.all(|other| other.running().next().is_none())
+}
+
+/// Returns the statuses of a report without those that no longer apply.
+pub(super) fn current_statuses<'a>(
+    report: &'a HostReport,
+    reports: &Reports<'_>,
+) -> Vec<&'a ServiceStatus> {
+    let all = report.statuses.iter();
+    all.filter(|status| !(is_dropped(status, reports) && is_idle(status, &report.statuses)))
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use catalog::Timestamp;
+    use discovery::docker::deployed::DeployedContainer;
+    use documents::deploys::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal};
+
+    use super::{
+        super::merge::{self, Answer},
+        *,
+    };
+
+    /// Reads a history such as `up:one,two fail:one`, and returns the remedies that `status` gives. `db` never runs on `two`.
+    fn remedies(history: &str, web_runs_on_two: bool) -> Vec<String> {
+        let mut records = ["one", "two"].map(|host| (host, DeployRecord::new("shop")));
+        for (command, hosts) in history.split(' ').filter_map(|step| step.split_once(':')) {
+            for (host, record) in records.iter_mut().filter(|(host, _)| hosts.contains(host)) {
+                let service = ServiceGoal {
+                    replicas: 1,
+                    has_work: true,
+                    ..ServiceGoal::default()
+                };
+                let services = ["web", "db"].map(|name| (name.to_owned(), service.clone()));
+                let began = DeployEvent::Began(DeployGoal {
+                    hosts: hosts.split(',').map(str::to_owned).collect(),
+                    services: services.into_iter().filter(|_| *host == "two").collect(),
+                    ..DeployGoal::default()
+                });
+                let succeeded = |covers_all_hosts| DeployEvent::Succeeded { covers_all_hosts };
+                let events = match command {
+                    "up" => [began, succeeded(true)],
+                    "skip" => [began, succeeded(false)],
+                    "down" => [DeployEvent::Withdrawn, succeeded(true)],
+                    _ => [began, DeployEvent::Failed],
+                };
+                for event in events {
+                    record.apply(event, &[], Timestamp::EPOCH);
+                }
+            }
+        }
+        let web = Vec::from_iter(web_runs_on_two.then(|| DeployedContainer {
+            service: "web".into(),
+            ..DeployedContainer::default()
+        }));
+        let answers = records.map(|(host, record)| {
+            let report = HostReport {
+                statuses: record.compare(host, &web, false),
+                projects: vec![record.project_hosts()],
+                ..HostReport::default()
+            };
+            (host.to_owned(), Answer::Report(report))
+        });
+        let problems = merge::document(&answers, "one", Timestamp::EPOCH).problems;
+        Vec::from_iter(problems.into_iter().map(|entry| entry.problem.remedy))
+    }
+
+    #[test]
+    fn unfinished_deploy_of_a_host_ends_with_a_later_success_without_it() {
+        for (history, is_cleared) in [
+            ("up:one fail:one,two up:one", true),
+            ("fail:one,two down:one", true),
+            ("fail:one,two up:one fail:one", true),
+            ("up:one fail:one,two", false),
+            ("up:one fail:one,two fail:one", false),
+            ("up:one fail:one,two skip:one", false),
+            ("up:one fail:two", false),
+        ] {
+            assert_eq!(remedies(history, false).is_empty(), is_cleared, "{history}");
+        }
+    }
+
+    #[test]
+    fn dropped_host_that_runs_a_service_has_its_own_remedy() {
+        let [remedy] = &remedies("fail:one,two up:one", true)[..] else {
+            panic!("one deploy is unfinished");
+        };
+        assert!(remedy.starts_with("shop no longer uses two"), "{remedy}");
+    }
+}

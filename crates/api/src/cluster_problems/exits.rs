@@ -1,0 +1,115 @@
+//! The last exit of each deployed container, from Docker's events.
+//!
+//! Docker cannot be asked later: a restart erases the exit code, and health checks soon push the event out of its buffer. No listing
+//! is involved, since a listing may be older or newer than an event.
+
+use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration};
+
+use discovery::docker::project;
+use docker::{DockerClient, EngineError, EngineEvent, EventAction, LastRun, RunTracker, short_id};
+use host::lock;
+use tokio::time::sleep;
+
+/// Delay before the next subscription after a failure.
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Maximum number of containers. Only lost removal events lead there.
+const CONTAINERS_MAX: usize = 16_384;
+/// The value is `True` for a container of `docker compose run`.
+const ONE_OFF: &str = "com.docker.compose.oneoff";
+
+/// By the short ID of the container.
+#[derive(Debug, Default)]
+pub(super) struct Exits(Mutex<HashMap<String, RunTracker>>);
+
+impl Exits {
+    pub(super) fn last_run(&self, id: &str) -> Option<LastRun> {
+        let last_run = lock(&self.0).get(short_id(id))?.last;
+        last_run.exit_code.is_some().then_some(last_run)
+    }
+
+    /// Follows the events without end. `finished` gets the name of each service whose container exits with 0 by itself.
+    pub(super) async fn follow<F: Future<Output = ()>>(
+        &self,
+        mut client: DockerClient,
+        finished: impl Fn(String) -> F,
+    ) -> Infallible {
+        let mut since = None;
+        loop {
+            let Err(error) = self.subscribe(&mut client, &mut since, &finished).await;
+            tracing::debug!(%error, "cannot follow the exits of deployed containers");
+            sleep(RETRY_DELAY).await;
+        }
+    }
+
+    async fn subscribe<F: Future<Output = ()>>(
+        &self,
+        client: &mut DockerClient,
+        since: &mut Option<i64>,
+        finished: &impl Fn(String) -> F,
+    ) -> Result<Infallible, EngineError> {
+        client.negotiate().await?;
+        let mut events = client.runs_of_labelled(project::NAME, *since).await?;
+        loop {
+            let event = events.next().await?;
+            *since = event.at.map(|at| at.saturating_add(1)).max(*since);
+            if let Some(id) = self.apply(&event)
+                && let Ok(container) = client.describe(id).await
+                && container.config.label(ONE_OFF) != Some("True")
+                && let Some(service) = container.config.label(project::NAME)
+            {
+                finished(service.to_owned()).await;
+            }
+        }
+    }
+
+    /// Returns the ID of a container that has exited with 0 by itself.
+    fn apply<'event>(&self, event: &'event EngineEvent) -> Option<&'event str> {
+        let mut trackers = lock(&self.0);
+        let id = match &event.action {
+            EventAction::Started(id)
+            | EventAction::Signalled { id, .. }
+            | EventAction::OutOfMemory(id)
+            | EventAction::Ended(id)
+            | EventAction::Failed { id, .. } => id,
+            EventAction::Removed(id) => {
+                trackers.remove(short_id(id));
+                return None;
+            }
+            _ => return None,
+        };
+        if trackers.len() >= CONTAINERS_MAX {
+            trackers.clear();
+        }
+        let tracker = trackers.entry(short_id(id).to_owned()).or_default();
+        let has_exited = tracker.apply(event);
+        (has_exited && tracker.last.exit_code == Some(0) && !tracker.last.was_signalled)
+            .then_some(id)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn exit_outlasts_the_restart_and_only_one_without_a_signal_finishes_a_service() {
+        let exits = Exits::default();
+        let finishes = |action, seconds: i64| {
+            let at = Some(seconds * 1_000_000_000);
+            exits.apply(&EngineEvent { action, at }).is_some()
+        };
+        let id = || "a".to_owned();
+        assert!(!finishes(EventAction::Started(id()), 0));
+        assert_eq!(exits.last_run("a"), None);
+        assert!(finishes(EventAction::Ended(id()), 28));
+        assert!(!finishes(EventAction::Started(id()), 29));
+        let last_run = exits.last_run("a").unwrap();
+        assert!(last_run.is_clean() && last_run.duration == Some(Duration::from_secs(28)));
+
+        let signal = Some(15);
+        assert!(!finishes(EventAction::Signalled { id: id(), signal }, 30));
+        assert!(!finishes(EventAction::Ended(id()), 31));
+        assert!(!finishes(EventAction::Removed(id()), 32));
+        assert_eq!(exits.last_run("a"), None);
+    }
+}

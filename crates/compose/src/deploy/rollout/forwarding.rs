@@ -1,0 +1,144 @@
+//! The addresses of temporary containers after these have gone.
+//!
+//! Docker's DNS has given them out, and a neighbour may cache them for ten minutes, as nginx does with a `resolver`. So a forwarder
+//! takes each, whether the deploy has succeeded or not. The temporary containers of the next deploy take the addresses back, so
+//! that repeated deploys need no more of them.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use catalog::Protocol;
+use discovery::docker::project::PORTS_MAX;
+use host::text::some_of;
+use problem::Error;
+
+use super::task::Task;
+use crate::{
+    deploy::{
+        changes::SharedNetwork,
+        effects::{Agent, Ending, Engine},
+    },
+    engine::forwarder::Forwarder,
+    project::LocalContainer,
+};
+
+impl<E: Engine, A: Agent> Task<'_, E, A> {
+    /// Runs the replacement of a service by way of temporary containers. Placeholders must occupy the lower addresses meanwhile.
+    pub(super) async fn forwarding_addresses(
+        &self,
+        name: &str,
+        replacement: impl Future<Output = Result<(), Error>>,
+    ) -> Result<(), Error> {
+        // The first creation of the image takes seconds, in which no address should be vacant.
+        self.tolerate(self.engine.prepare_forwarders().await);
+        for network in self.shared_networks(name) {
+            for id in &network.forwarders {
+                self.tolerate(self.engine.remove(id).await);
+            }
+        }
+        let outcome = replacement.await;
+        self.end(Ending::of(&outcome));
+        let mut serving = self.engine.containers(name).await.unwrap_or_default();
+        serving.retain(LocalContainer::is_up);
+        let mut misled = BTreeSet::new();
+        for network in self.shared_networks(name) {
+            let forwarded = self.forward(&network, &serving).await;
+            if forwarded != Ok(true) {
+                misled.extend(network.neighbours);
+            }
+            self.tolerate(forwarded.map(drop));
+        }
+        if !misled.is_empty() && !serving.is_empty() {
+            self.warn(&format!(
+                "{name} had a temporary IP address; reload {} if it caches DNS results, as nginx \
+                 does",
+                some_of(misled)
+            ));
+        }
+        outcome
+    }
+
+    /// Notes the addresses that the containers of a service have apart from its old ones.
+    pub(super) fn note_temporary_addresses(&self, containers: &[LocalContainer]) {
+        for network in &mut self.changes_mut().shared_networks {
+            let own = containers
+                .iter()
+                .filter(|container| container.service == network.service);
+            for address in own.flat_map(|container| &container.addresses) {
+                if network.contains(address) && !network.addresses.contains(address) {
+                    network.temporary_addresses.insert(*address);
+                }
+            }
+        }
+    }
+
+    fn shared_networks(&self, name: &str) -> Vec<SharedNetwork> {
+        self.changes().networks_of(name).cloned().collect()
+    }
+
+    /// Returns whether all temporary addresses in a network lead to the service.
+    async fn forward(
+        &self,
+        network: &SharedNetwork,
+        serving: &[LocalContainer],
+    ) -> Result<bool, Error> {
+        let mut targets = Vec::from_iter(serving.iter().flat_map(|one| one.addresses.clone()));
+        targets.retain(|address| network.contains(address));
+        let mut vacant = network.temporary_addresses.clone();
+        vacant.retain(|address| !targets.contains(address));
+        if vacant.is_empty() {
+            return Ok(true);
+        }
+        let service = &network.service;
+        let ports = self.forwarded_ports(serving);
+        let Some(bridge) = &network.bridge else {
+            return Ok(false);
+        };
+        let needed = vacant.iter().filter(|address| address.is_ipv4()).count();
+        if targets.is_empty() || ports.is_empty() || needed > network.forwarders_max {
+            return Ok(false);
+        }
+        for other in &mut self.changes_mut().shared_networks {
+            if other.bridge == network.bridge {
+                let added = needed.saturating_sub(network.forwarders.len());
+                other.forwarders_max = other.forwarders_max.saturating_sub(added);
+            }
+        }
+        self.begin(service, "forward the temporary IP address");
+        while let Some(&address) = vacant.first() {
+            let forwarder = Forwarder {
+                service,
+                network: bridge,
+                address,
+                targets: &targets,
+                ports: &ports,
+            };
+            let started = self.engine.start_forwarder(&forwarder).await?;
+            if !started.addresses.contains(&address) {
+                // Another container has taken or freed an address meanwhile.
+                self.end(Ending::Failed);
+                return self.engine.remove(&started.id).await.map(|()| false);
+            }
+            vacant.retain(|address: &IpAddr| !started.addresses.contains(address));
+        }
+        self.end(Ending::Done);
+        let mut declared = self.release.plan.project.ports(service).into_iter();
+        Ok(declared.all(|(protocol, _)| protocol == Protocol::Tcp))
+    }
+
+    /// A server may open a declared port only later.
+    fn forwarded_ports(&self, containers: &[LocalContainer]) -> BTreeSet<u16> {
+        let (mut open, mut exposed) = (Vec::new(), Vec::new());
+        for container in containers {
+            let listeners = self.engine.listeners(container);
+            open.extend(self.release.open_ports(container, listeners.as_ref()));
+            exposed.extend(&container.exposed);
+        }
+        let mut ports = BTreeSet::new();
+        for port in open.into_iter().chain(exposed) {
+            if ports.len() < PORTS_MAX {
+                ports.insert(port);
+            }
+        }
+        ports
+    }
+}

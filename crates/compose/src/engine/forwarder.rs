@@ -1,0 +1,75 @@
+//! A container that keeps a temporary address of a service working, for callers that have cached it.
+//!
+//! It has none of Compose's labels, so neither Compose nor a script takes it for a container of the service.
+
+use std::{collections::BTreeSet, net::IpAddr};
+
+use discovery::docker::project::FORWARDER;
+use docker::{Description, DockerClient, EngineError, Filter};
+use problem::Error;
+use serde_json::json;
+
+use super::{describe_all, image};
+use crate::stand_in::FORWARDER_COMMAND;
+
+#[derive(Debug)]
+pub struct Forwarder<'a> {
+    pub(crate) service: &'a str,
+    pub(crate) network: &'a str,
+    /// The address that it is meant to get, which also makes its name unique.
+    pub(crate) address: IpAddr,
+    /// The addresses of the service's containers in that network.
+    pub(crate) targets: &'a [IpAddr],
+    pub(crate) ports: &'a BTreeSet<u16>,
+}
+
+impl Forwarder<'_> {
+    /// Returns the ID of its container.
+    pub(crate) async fn start(
+        &self,
+        docker: &DockerClient,
+        project: &str,
+    ) -> Result<String, EngineError> {
+        let mut command = vec![image::PROGRAM.to_owned(), FORWARDER_COMMAND.to_owned()];
+        command.extend(self.targets.iter().map(ToString::to_string));
+        command.extend(self.ports.iter().map(ToString::to_string));
+        let settings = json!({
+            "Image": image::FORWARDER_NAME,
+            "Cmd": command,
+            "StopSignal": "SIGKILL",
+            "Labels": {
+                FORWARDER: format!("{project}/{}", self.service),
+                "SidecarDiscover": "false",
+                "traefik.enable": "false",
+            },
+            "HostConfig": {
+                "NetworkMode": self.network,
+                "AutoRemove": true,
+                "CapDrop": ["ALL"],
+                "CapAdd": ["NET_BIND_SERVICE"],
+            },
+        });
+        // A dot would make the name a domain in Docker's DNS.
+        let address = self.address.to_string().replace(['.', ':'], "-");
+        let id = docker
+            .create(&format!("sidecar-forwarder-{address}"), settings)
+            .await?;
+        if let Err(error) = docker.start(&id).await {
+            // Docker usually removes it by itself.
+            let _ = docker.remove(&id).await;
+            return Err(error);
+        }
+        Ok(id)
+    }
+}
+
+/// Returns the project and the service of a forwarder; `None` for any other container.
+pub(crate) fn owner(container: &Description) -> Option<(&str, &str)> {
+    container.config.label(FORWARDER)?.split_once('/')
+}
+
+pub async fn of_project(docker: &DockerClient, project: &str) -> Result<Vec<Description>, Error> {
+    let mut all = describe_all(docker, &[Filter::Label(FORWARDER)]).await?;
+    all.retain(|container| owner(container).is_some_and(|(own, _)| own == project));
+    Ok(all)
+}

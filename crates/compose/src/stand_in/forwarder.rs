@@ -1,0 +1,133 @@
+//! The program of a forwarder: `sidecar stand-in-forwarder ADDRESS… PORT…`. It passes each TCP connection on to the same port of
+//! one of the addresses, and exits once no client uses it.
+
+use std::{
+    io,
+    net::{IpAddr, Ipv4Addr, Ipv6Addr},
+    sync::Arc,
+    time::Duration,
+};
+
+use tokio::{
+    io::copy_bidirectional,
+    net::{TcpListener, TcpStream},
+    sync::{Notify, Semaphore},
+    task::JoinSet,
+    time::{sleep, timeout},
+};
+
+/// Docker's DNS lets a client cache an address for ten minutes.
+const IDLE_TIME: Duration = Duration::from_secs(11 * 60);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
+/// Delay after a failed `accept`, as when file descriptors have run out.
+const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
+/// Further clients wait in the kernel's queue.
+const CONNECTIONS_MAX: usize = 8192;
+
+struct Forwarder {
+    targets: Vec<IpAddr>,
+    permits: Arc<Semaphore>,
+    /// Signals each connection that has reached a target.
+    used: Notify,
+}
+
+pub(super) async fn run(arguments: &[String]) -> io::Result<()> {
+    let mut targets = Vec::new();
+    let mut listeners = Vec::new();
+    for argument in arguments {
+        match (argument.parse(), argument.parse()) {
+            (Ok(address), _) => targets.push(address),
+            (_, Ok(port)) => listeners.push((listen(port).await?, port)),
+            _ => {
+                return Err(io::Error::other(format!(
+                    "expected an IP address or a port, got {argument:?}"
+                )));
+            }
+        }
+    }
+    serve(listeners, targets, IDLE_TIME).await;
+    Ok(())
+}
+
+async fn listen(port: u16) -> io::Result<TcpListener> {
+    // The first socket accepts both families, but the kernel may lack IPv6.
+    match TcpListener::bind((Ipv6Addr::UNSPECIFIED, port)).await {
+        Ok(listener) => Ok(listener),
+        Err(_) => TcpListener::bind((Ipv4Addr::UNSPECIFIED, port)).await,
+    }
+}
+
+/// Each listener comes with the port of the targets. Returns after `idle_time` without a new connection, if none is open.
+async fn serve(listeners: Vec<(TcpListener, u16)>, targets: Vec<IpAddr>, idle_time: Duration) {
+    let forwarder = Arc::new(Forwarder {
+        targets,
+        permits: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        used: Notify::new(),
+    });
+    let mut tasks = JoinSet::new();
+    for (listener, port) in listeners {
+        tasks.spawn(forwarder.clone().accept(listener, port));
+    }
+    while timeout(idle_time, forwarder.used.notified()).await.is_ok()
+        || forwarder.permits.available_permits() < CONNECTIONS_MAX
+    {}
+}
+
+impl Forwarder {
+    async fn accept(self: Arc<Self>, listener: TcpListener, port: u16) {
+        for number in (0..self.targets.len()).cycle() {
+            let Ok((client, _)) = listener.accept().await else {
+                sleep(ACCEPT_RETRY_DELAY).await;
+                continue;
+            };
+            let permit = self.permits.clone().acquire_owned().await;
+            let forwarder = self.clone();
+            tokio::spawn(async move {
+                // The client sees any failure as the end of its connection.
+                let _ = forwarder.forward(client, port, number).await;
+                drop(permit);
+            });
+        }
+    }
+
+    /// Tries all targets, beginning with the one at position `first`.
+    async fn forward(&self, mut client: TcpStream, port: u16, first: usize) -> io::Result<()> {
+        let (earlier, later) = self.targets.split_at(first);
+        for target in later.iter().chain(earlier) {
+            let connected = timeout(CONNECT_TIMEOUT, TcpStream::connect((*target, port))).await;
+            if let Ok(Ok(mut server)) = connected {
+                self.used.notify_one();
+                client.set_nodelay(true)?;
+                server.set_nodelay(true)?;
+                return copy_bidirectional(&mut client, &mut server).await.map(drop);
+            }
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn connection_reaches_a_target_that_listens_and_delays_the_exit() {
+        let idle_time = Duration::from_millis(50);
+        let bind = || TcpListener::bind((Ipv4Addr::LOCALHOST, 0));
+        let (listener, server) = (bind().await.unwrap(), bind().await.unwrap());
+        let address = listener.local_addr().unwrap();
+        let mut client = TcpStream::connect(address).await.unwrap();
+        let listeners = vec![(listener, server.local_addr().unwrap().port())];
+        let targets = vec![Ipv6Addr::LOCALHOST.into(), Ipv4Addr::LOCALHOST.into()];
+        let mut forwarder = tokio::spawn(serve(listeners, targets, idle_time));
+
+        let (mut accepted, _) = server.accept().await.unwrap();
+        assert!(timeout(idle_time * 4, &mut forwarder).await.is_err());
+        client.write_u8(7).await.unwrap();
+        assert_eq!(accepted.read_u8().await.unwrap(), 7);
+        drop((client, accepted));
+        forwarder.await.unwrap();
+    }
+}

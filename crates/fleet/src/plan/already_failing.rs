@@ -1,0 +1,147 @@
+//! The services that were failing before a deploy. They must not keep a hot fix for another service from any host.
+//!
+//! Each gets steps of its own. If one of these fails, the service goes to no further host, and the other steps continue.
+
+use std::collections::BTreeSet;
+
+use compose::options::{Stage, StageKind};
+use documents::{DeployProgress, deploys::ServiceStatus};
+
+use super::schedule::RunStep;
+
+#[derive(Debug)]
+pub struct AlreadyFailing {
+    services: BTreeSet<String>,
+    /// Those of them that have failed in this deploy too.
+    given_up: BTreeSet<String>,
+}
+
+impl AlreadyFailing {
+    /// A service that moves with its data is left out, since its failure has to roll back the move.
+    pub fn new(statuses: &[ServiceStatus], steps: &[RunStep]) -> Self {
+        let moves = |name: &String| {
+            let mut steps = steps.iter();
+            steps.any(|step| matches!(step, RunStep::Move(moved) if moved.services.contains(name)))
+        };
+        let failing = statuses
+            .iter()
+            .filter(|status| status.baseline.was_failing() && !moves(&status.service));
+        Self {
+            services: failing.map(|status| status.service.clone()).collect(),
+            given_up: BTreeSet::new(),
+        }
+    }
+
+    pub fn is_empty(&self) -> bool {
+        self.services.is_empty()
+    }
+
+    /// Whether there are such services, and the deploy has brought others that all work.
+    pub fn are_others_deployed(&self, statuses: &[ServiceStatus]) -> bool {
+        let mut others = statuses.iter().filter(|status| {
+            status.progress != DeployProgress::Excluded && !self.services.contains(&status.service)
+        });
+        let has_passed = |status: &ServiceStatus| status.progress == DeployProgress::Passed;
+        !self.is_empty()
+            && others.clone().any(has_passed)
+            && others.all(|status| status.difference.is_none())
+    }
+
+    /// Splits the steps that have one of these services. It comes after the other services of its step.
+    pub fn isolate(&self, steps: &[RunStep]) -> Vec<RunStep> {
+        let mut isolated = Vec::new();
+        for step in steps {
+            match step {
+                RunStep::Release(stages)
+                    if subjects(step).any(|name| self.services.contains(name)) =>
+                {
+                    isolated.extend(restrict(stages, |name| !self.services.contains(name)));
+                    for service in &self.services {
+                        isolated.extend(restrict(stages, |name| name == service));
+                    }
+                }
+                _ => isolated.push(step.clone()),
+            }
+        }
+        isolated
+    }
+
+    /// Notes the failure of an isolated step. Returns `false` for the step of any other service.
+    pub fn give_up(&mut self, step: &RunStep) -> bool {
+        let Some(service) = subjects(step).find(|name| self.services.contains(*name)) else {
+            return false;
+        };
+        self.given_up.insert(service.clone());
+        true
+    }
+
+    /// Whether an isolated step is left out. As after any failure, nothing is removed once a service has been given up.
+    pub fn skips(&self, step: &RunStep) -> bool {
+        let removes = stages(step).any(|stage| stage.kind == StageKind::Remove);
+        (removes && !self.given_up.is_empty())
+            || subjects(step).any(|name| self.given_up.contains(name))
+    }
+}
+
+fn stages(step: &RunStep) -> impl Iterator<Item = &Stage> {
+    let stages = match step {
+        RunStep::Release(stages) => &stages[..],
+        RunStep::Copy(_) | RunStep::Move(_) => &[],
+    };
+    stages.iter().map(|(_, stage)| stage)
+}
+
+fn subjects(step: &RunStep) -> impl Iterator<Item = &String> {
+    stages(step).flat_map(|stage| &stage.subjects)
+}
+
+/// Returns the step of these stages for some of their subjects; `None` if it has none.
+fn restrict(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -> Option<RunStep> {
+    let mut stages = stages.to_vec();
+    for (_, stage) in &mut stages {
+        stage.subjects.retain(&is_kept);
+    }
+    stages.retain(|(_, stage)| !stage.subjects.is_empty());
+    (!stages.is_empty()).then_some(RunStep::Release(stages))
+}
+
+#[cfg(test)]
+mod tests {
+    use documents::Behaviour;
+
+    use super::*;
+
+    fn step(host: usize, kind: StageKind, subjects: &[&str]) -> RunStep {
+        let stage = Stage {
+            kind,
+            subjects: subjects.iter().map(ToString::to_string).collect(),
+            ..Stage::default()
+        };
+        RunStep::Release(vec![(host, stage)])
+    }
+
+    #[test]
+    fn service_that_fails_again_reaches_no_further_host_unlike_the_others() {
+        let worker = ServiceStatus {
+            service: "worker".into(),
+            baseline: Behaviour::Failing.into(),
+            ..ServiceStatus::default()
+        };
+        let steps = [
+            step(0, StageKind::Release, &["worker", "web"]),
+            step(1, StageKind::Release, &["worker", "web"]),
+            step(0, StageKind::Remove, &[]),
+        ];
+        let mut failing = AlreadyFailing::new(&[worker], &steps);
+        let steps = failing.isolate(&steps);
+        let names = steps
+            .iter()
+            .map(|step| String::from_iter(subjects(step).cloned()));
+        assert!(names.eq(["web", "worker", "web", "worker", ""]));
+        assert!(!steps.iter().any(|step| failing.skips(step)));
+
+        assert!(!failing.give_up(&steps[0]) && failing.give_up(&steps[1]));
+        let skipped = steps[2..].iter().map(|step| failing.skips(step));
+        assert!(skipped.eq([false, true, true]));
+    }
+}
