@@ -3,11 +3,11 @@
 use super::*;
 use crate::fixtures::cluster::run_until;
 
-const SERVER: &str = "exec /bin/busybox httpd -f -h /www";
-const IDLE: &str = "exec /bin/busybox sleep 9999";
+pub(super) const SERVER: &str = "exec /bin/busybox httpd -f -h /www";
+pub(super) const IDLE: &str = "exec /bin/busybox sleep 9999";
 
 /// Each service has its name, its script, and further keys.
-fn compose_file(services: &[[&str; 3]]) -> String {
+pub(super) fn compose_file(services: &[[&str; 3]]) -> String {
     let lines = services.iter().map(|[name, script, keys]| {
         format!("  {name}: {{ image: {IMAGE}, stop_signal: SIGKILL, command: [/bin/sh, -c, '{script}'], {keys} }}\n")
     });
@@ -15,7 +15,12 @@ fn compose_file(services: &[[&str; 3]]) -> String {
 }
 
 /// Starts `up`, and runs a command once it has printed a text. Returns its output and its exit code.
-fn up_while(shop: &ProjectDirectory<'_>, flags: &str, text: &str, act: impl FnOnce()) -> String {
+pub(super) fn up_while(
+    shop: &ProjectDirectory<'_>,
+    flags: &str,
+    text: &str,
+    act: impl FnOnce(),
+) -> String {
     shop.types(&format!(": > ../output; (sidecar up {flags} & echo $! > ../pid; wait $! || echo code $?; echo over) >> ../output 2>&1 &"));
     let output_with = |text| {
         shop.types(&format!("timeout 120 sh -c 'until grep -q \"{text}\" ../output; do sleep 0.1; done' || true; cat ../output"))

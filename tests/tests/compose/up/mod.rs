@@ -1,6 +1,7 @@
 //! `sidecar up`, `down`, `ps`, `logs` and `exec`, through real OpenSSH servers.
 
 mod after_down;
+mod callers;
 mod database;
 mod desired_state;
 mod differential;
@@ -16,6 +17,7 @@ mod sequences;
 mod shop;
 mod ssh;
 mod versions;
+mod workers;
 
 use blackbox::{Laptop, Release};
 
