@@ -6,6 +6,7 @@ use problem::{Error, Problem};
 #[derive(Debug, Clone, Copy)]
 pub struct Console {
     pub problem: fn(Problem),
+    /// Also for the output of another program.
     pub line: fn(&str),
 }
 

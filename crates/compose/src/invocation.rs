@@ -1,6 +1,6 @@
 //! The arguments of a command for one host, and their meaning beside those of the last run. Pure.
 
-use std::{collections::BTreeSet, path::PathBuf};
+use std::{cell::RefCell, collections::BTreeSet, path::PathBuf, rc::Rc};
 
 use host::text::suggest::similar;
 use problem::Error;
@@ -9,6 +9,7 @@ use crate::{
     console::Console,
     options::{DeployOptions, Stage},
     plan::Placement,
+    programs::Answers,
     project::Project,
 };
 
@@ -21,6 +22,8 @@ pub struct Invocation {
     pub project_name: Option<String>,
     pub env_files: Vec<PathBuf>,
     pub options: DeployOptions,
+    /// What Compose has answered, also to the earlier stages.
+    pub answers: Rc<RefCell<Answers>>,
 }
 
 /// The services that are to run on this host.

@@ -4,10 +4,11 @@
 //! pure: `plan` gives each service its role, `preflight` refuses what cannot work or would lose `data`, and `override_file` has the
 //! result. `deploy` applies that file without an outage.
 //!
-//! The crate `fleet` also uses `files`, `options` and `rules` on a laptop, so only these are built for macOS.
+//! The crate `fleet` also uses `files`, `options`, `output` and `rules` on a laptop, so only these are built for macOS.
 
 pub mod files;
 pub mod options;
+pub mod output;
 pub mod rules;
 
 #[cfg(target_os = "linux")]

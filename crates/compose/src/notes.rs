@@ -28,6 +28,13 @@ enum Note {
     Warning(String),
 }
 
+impl Note {
+    fn into_text(self) -> String {
+        let (Self::Info(text) | Self::Warning(text)) = self;
+        text
+    }
+}
+
 impl fmt::Display for Note {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
@@ -134,19 +141,50 @@ pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
 }
 
 /// The notes that still hold when `sidecar up` has deployed to all hosts.
-pub fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
-    let mut notes = notes_on_new_settings(plan);
-    notes.extend(note_on_outdated_stand_ins(plan));
-    let empty_homes = plan
-        .local
-        .iter()
-        .filter_map(|name| note_on_empty_home(plan, name));
-    let on_data = notes_on_recreation(plan).into_iter().chain(empty_homes);
-    notes.extend(on_data.map(|(Note::Info(text) | Note::Warning(text))| text));
+#[derive(Debug, Default)]
+pub struct UpNotes {
+    /// The user may need to act on these.
+    pub warnings: Vec<Problem>,
+    pub routine: Vec<String>,
+}
+
+/// `is_deployed` selects the services that the user has named.
+pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
+    let (mut warnings, mut routine) = (Vec::new(), Vec::new());
+    for name in &plan.local {
+        let notes = if keeps_client_address(plan, name) {
+            &mut routine
+        } else {
+            &mut warnings
+        };
+        notes.extend(note_on_ingress(plan, name).filter(|_| gets_ingress(plan, name)));
+        routine.extend(note_on_direct(plan, name));
+        warnings.extend(note_on_trusted_proxy(plan, name));
+        warnings.extend(note_on_empty_home(plan, name).map(Note::into_text));
+    }
+    warnings.extend(note_on_outdated_stand_ins(plan));
+    for (name, drawback) in plan.recreated.iter().filter(|(name, _)| is_deployed(name)) {
+        let note = note_on_recreation(plan, name, drawback.as_ref()).map(Note::into_text);
+        if relocates(plan, name) {
+            warnings.extend(note);
+        } else if drawback.is_some() {
+            // Without a drawback, the user has changed the service, and expects a new container.
+            routine.extend(note);
+        }
+    }
+    for (name, drawback) in &plan.drawbacks {
+        let may_fail = !matches!(drawback, Drawback::NoLink(_) | Drawback::Detour(_));
+        let notes = if may_fail {
+            &mut warnings
+        } else {
+            &mut routine
+        };
+        notes.push(note_on_drawback(name, drawback));
+    }
     if plan.placement.services != plan.previous.services {
-        notes.extend(notes_on_sources(plan));
-        notes.extend(differences::notes(plan));
-        notes.extend(
+        routine.extend(notes_on_sources(plan));
+        warnings.extend(differences::notes(plan));
+        routine.extend(
             plan.placement
                 .stand_ins
                 .keys()
@@ -154,22 +192,25 @@ pub fn for_up(plan: &Plan<'_>) -> Vec<Problem> {
         );
     }
     let warning = |note| Problem::warning("compose", note);
-    notes.into_iter().map(warning).collect()
+    UpNotes {
+        warnings: warnings.into_iter().map(warning).collect(),
+        routine,
+    }
 }
 
 /// The effects of the labels and variables that begin to apply on this host.
 fn notes_on_new_settings(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::new();
     for name in &plan.local {
-        if gets_ingress(plan, name) {
-            notes.extend(note_on_ingress(plan, name));
-        }
+        notes.extend(note_on_ingress(plan, name).filter(|_| gets_ingress(plan, name)));
         notes.extend(note_on_direct(plan, name));
-        if plan.lasting(name).is_none() {
-            notes.extend(differences::trusted_proxy(plan, name));
-        }
+        notes.extend(note_on_trusted_proxy(plan, name));
     }
     notes
+}
+
+fn note_on_trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
+    differences::trusted_proxy(plan, name).filter(|_| plan.lasting(name).is_none())
 }
 
 fn note_on_hidden(plan: &Plan<'_>, name: &str) -> Option<String> {
@@ -234,8 +275,8 @@ fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
-    let explained = |drawback: &Drawback| match drawback {
+fn explained(drawback: &Drawback) -> String {
+    match drawback {
         Drawback::WrongLink(host) => {
             format!("the hostname {host} now refers to a different service")
         }
@@ -253,40 +294,53 @@ fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
             format!("its dependency {other} changes, and Compose is older than 2.29.3")
         }
         Drawback::UnknownPort(port) => format!("other hosts do not know its port {port} yet"),
-    };
-    let mut notes = Vec::new();
-    for (name, drawback) in &plan.recreated {
-        let reason = drawback.as_ref().map(explained);
-        if relocates(plan, name) {
-            notes.push(Note::Warning(format!(
-                "Compose recreates {name} with a different volume or bind mount for its data. The \
-                 old one is not deleted."
-            )));
-        } else if plan.persistence(name) == Persistence::Stateful {
-            let reason = reason.as_deref().unwrap_or("its configuration changed");
-            notes.push(Note::Warning(format!(
-                "Compose recreates {name}, which is stateful: {reason}. Its volumes are kept."
-            )));
-        } else if let Some(reason) = reason {
-            notes.push(Note::Info(format!("Compose recreates {name}: {reason}.")));
-        }
     }
-    for (name, drawback) in &plan.drawbacks {
-        let remedy = match drawback {
-            Drawback::NewAddress(_) => {
-                "If it caches DNS results, as nginx does, restart it afterwards"
-            }
-            _ => {
-                "To recreate it, change any of its settings, such as a label, and run this \
-                 command again"
-            }
-        };
-        notes.push(Note::Info(format!(
-            "{name} keeps its container, although {}. {remedy}.",
-            explained(drawback)
+}
+
+fn notes_on_recreation(plan: &Plan<'_>) -> Vec<Note> {
+    let recreated = plan
+        .recreated
+        .iter()
+        .filter_map(|(name, drawback)| note_on_recreation(plan, name, drawback.as_ref()));
+    let kept = plan
+        .drawbacks
+        .iter()
+        .map(|(name, drawback)| Note::Info(note_on_drawback(name, drawback)));
+    recreated.chain(kept).collect()
+}
+
+fn note_on_recreation(plan: &Plan<'_>, name: &str, drawback: Option<&Drawback>) -> Option<Note> {
+    let reason = drawback.map(explained);
+    if relocates(plan, name) {
+        return Some(Note::Warning(format!(
+            "Compose recreates {name} with a different volume or bind mount for its data. The \
+                 old one is not deleted."
         )));
     }
-    notes
+    if plan.persistence(name) == Persistence::Stateful {
+        let reason = reason.as_deref().unwrap_or("its configuration changed");
+        return Some(Note::Warning(format!(
+            "Compose recreates {name}, which is stateful: {reason}. Its volumes are kept."
+        )));
+    }
+    Some(Note::Info(format!(
+        "Compose recreates {name}: {}.",
+        reason?
+    )))
+}
+
+fn note_on_drawback(name: &str, drawback: &Drawback) -> String {
+    let remedy = match drawback {
+        Drawback::NewAddress(_) => "If it caches DNS results, as nginx does, restart it afterwards",
+        _ => {
+            "To recreate it, change any of its settings, such as a label, and run this \
+             command again"
+        }
+    };
+    format!(
+        "{name} keeps its container, although {}. {remedy}.",
+        explained(drawback)
+    )
 }
 
 fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
@@ -452,6 +506,14 @@ fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
     })
 }
 
+/// Whether a service is proxied as HTTP, so that a header has the address that its ingress hides.
+fn keeps_client_address(plan: &Plan<'_>, name: &str) -> bool {
+    match plan.project.services[name].label("ProxyMode") {
+        Some(mode) => ProxyMode::parse(mode) != Some(ProxyMode::Tcp),
+        None => plan.placement.http.contains(name),
+    }
+}
+
 /// Tells the effect of the label on a local service.
 pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     if !plan.has_ingress(name) {
@@ -462,15 +524,11 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
             )
         });
     }
-    let label = plan.project.services[name].label("ProxyMode");
-    let (is_http, remedy) = match label.map(ProxyMode::parse) {
-        Some(mode) => (mode != Some(ProxyMode::Tcp), "ProxyMode=http".to_owned()),
-        None => (
-            plan.placement.http.contains(name),
-            plan.advice().http_setting(name),
-        ),
+    let remedy = match plan.project.services[name].label("ProxyMode") {
+        Some(_) => "ProxyMode=http".to_owned(),
+        None => plan.advice().http_setting(name),
     };
-    let address = if is_http {
+    let address = if keeps_client_address(plan, name) {
         "The client's IP address is the last one in X-Forwarded-For; with TLS and other \
          protocols, it is lost"
             .to_owned()

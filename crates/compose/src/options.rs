@@ -1,6 +1,6 @@
 //! The options of `sidecar compose`, `deploy` and `up`, and the stages into which `up` divides a deploy. Pure.
 
-use std::{num::NonZeroUsize, time::Duration};
+use std::{collections::BTreeSet, num::NonZeroUsize, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
@@ -31,12 +31,16 @@ pub struct Stage {
     pub services: Vec<String>,
     /// The services whose data moves in this run.
     pub moving: Vec<String>,
+    /// Those of them that are yet to come to this host. It starts their stand-ins while they still run elsewhere.
+    pub arriving: Vec<String>,
     #[serde(rename = "stage")]
     pub kind: StageKind,
     /// The services to which the stage applies. In the preflight checks, those that the user has named.
     pub subjects: Vec<String>,
     /// The IDs of containers that restart with a dependency, or by `--recreate`. A single stage cannot see these reasons.
     pub restarted: Vec<String>,
+    /// The services of which the user has been told that they stop first.
+    pub announced_stops: Vec<String>,
     /// Whether the run skips no host of sidecar.yaml.
     pub covers_all_hosts: bool,
     /// Whether the host words its fixes for `--move-data`. A laptop with version 0.7.0 rewords them itself.
@@ -44,6 +48,10 @@ pub struct Stage {
     /// Set on the host: whether its agent has recorded the goal of the deploy.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,
+    /// Set on the host: the IDs of the containers that the preflight checks found outdated. `None` after a failed stage, whose
+    /// rollback may have brought back others.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub outdated: Option<BTreeSet<String>>,
 }
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -186,7 +186,10 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     }
     let check = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
         let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
-        let [local, remote] = sides.map(some_of);
+        // In this order, both hosts report the same text, which `sidecar up` prints once.
+        let mut names = sides.map(some_of);
+        names.sort();
+        let [one, other] = names;
         // The other things are keys of the file, in backquotes.
         let other_way = if thing.starts_with('`') {
             String::new()
@@ -197,7 +200,7 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
                  {hint}"
             )
         };
-        let what = format!("{local} and {remote} share {thing}, but would run on different hosts");
+        let what = format!("{one} and {other} share {thing}, but would run on different hosts");
         let problem =
             Problem::failed(PART, what).fix(format!("run them on the same host{other_way}"));
         FailedCheck::new(Code::Separation, [thing].into_iter().chain(lists), problem)

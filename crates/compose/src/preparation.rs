@@ -30,7 +30,7 @@ use crate::{
     },
     plan::{ClusterFacts, Placement, Plan},
     preflight,
-    programs::{Compose, Files, OverrideFile},
+    programs::{Compose, Files, OverrideFile, Variables, answers::stamp},
     project::{LocalContainer, Project},
     rules::{Code, FailedCheck},
 };
@@ -79,6 +79,7 @@ pub struct Facts {
     /// The engine's path of the directory for stand-ins.
     directory: String,
     containers: Vec<LocalContainer>,
+    store: Store,
     previous: Option<Placement>,
     services: BTreeSet<String>,
     http: BTreeSet<String>,
@@ -90,6 +91,12 @@ impl Source {
     pub async fn find(invocation: &Invocation) -> Result<Self, Error> {
         // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
         let here = Directory::around(Path::new("."))?;
+        if let Some(here) = &here {
+            invocation
+                .answers
+                .borrow_mut()
+                .add_stored(&here.record.compose_answers);
+        }
         let flagged_name = invocation.project_name.as_deref();
         let is_meant = |sent: &Manifest| {
             invocation.files.is_empty() && flagged_name.is_none_or(|name| name == sent.project)
@@ -112,7 +119,12 @@ impl Source {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
         let env_files = or_of_up(&invocation.env_files, &of_up.env_files);
-        let (compose, variables) = Compose::find(name, &env_files, &environment).await?;
+        let mut compose =
+            Compose::find(name, &env_files, &environment, invocation.answers.clone()).await?;
+        compose.inputs = invocation.stage().map(|_| stamps_of_settings(&of_up));
+        let variables = compose
+            .variables(Path::new("."), &Variables::OF_FILES)
+            .await;
         let files = Files::find(&or_of_up(&invocation.files, &of_up.files), &variables)?;
         let mut project = compose.read(&files.of_user).await?;
         let target = files.override_of(&project.name)?;
@@ -122,24 +134,27 @@ impl Source {
             Some(sent) => sent.record.manifest.has_explicit_name,
             None => flagged_name.is_some() || variables.name_project() || files.name_project(),
         };
-        // Compose also reads the `.env` beside the first file.
-        let directory = files.absolute_directory();
-        let variables = match &sent {
-            Some(sent) if directory != sent.root => compose.variables(&directory).await,
-            _ => variables,
+        let of_variable = |section: &serde_json::Value| {
+            let entries = section.as_object().into_iter().flatten();
+            Vec::from_iter(
+                entries.filter_map(|(_, entry)| Some(entry["environment"].as_str()?.to_owned())),
+            )
         };
+        let mut confidential = of_variable(&project.secrets);
+        confidential.extend(of_up.environment.0.keys().cloned());
+        let of_configs = of_variable(&project.configs);
+        let wanted = Vec::from_iter(confidential.iter().chain(&of_configs).map(String::as_str));
+        // Compose also reads the `.env` beside the first file.
+        let directory = match &sent {
+            Some(sent) if files.absolute_directory() != sent.root => files.absolute_directory(),
+            _ => PathBuf::from("."),
+        };
+        let variables = compose.variables(&directory, &wanted).await;
         if let Some(sent) = &sent {
             project.add_labels(sent, |name| variables.get(name));
         }
-        let secrets = project.secrets.as_object().into_iter().flatten();
-        let of_secrets = secrets.filter_map(|(_, secret)| secret["environment"].as_str());
-        let confidential = of_up
-            .environment
-            .0
-            .keys()
-            .map(String::as_str)
-            .chain(of_secrets);
         project.confidential_values = confidential
+            .iter()
             .filter_map(|name| variables.get(name))
             .collect();
         Ok(Self {
@@ -212,7 +227,7 @@ impl Facts {
         let http = invocation.http(project, last)?;
         // The meaning of `--force` depends on whether the home still works.
         let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
-        let (containers, _) = engine?;
+        let (containers, store) = engine?;
         // A filter in front of the socket may refuse this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
         let has_instance = |name: &str| {
@@ -242,6 +257,7 @@ impl Facts {
             cluster,
             directory,
             containers,
+            store,
             previous,
             services,
             http,
@@ -292,8 +308,15 @@ impl Facts {
         let (files, project, target) = (&source.files, &source.project, &source.target);
         let (previous, containers) = (self.previous.as_ref(), &self.containers);
         let services = self.services.clone();
-        let mut plan = Plan::new(project, services, previous, &self.cluster, containers);
-        plan.stage = invocation.stage().cloned();
+        let stage = invocation.stage().cloned();
+        let mut plan = Plan::of_stage(
+            project,
+            services,
+            previous,
+            &self.cluster,
+            containers,
+            stage,
+        );
         plan.unfinished_copies = unfinished_copies(&plan, self.source.sent.as_ref());
         preflight::check_links(&plan)?;
         preflight::check_labels(&plan)?;
@@ -355,8 +378,30 @@ impl Facts {
     async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
         let draft = source.target.draft(text, files)?;
-        let validated = source.compose.validate(&files.with(draft.path())).await?;
+        let validated = source.compose.validate(files, draft.path(), text).await?;
         Ok((draft, validated))
+    }
+
+    /// Whether [`Facts::commit`] would change nothing for a plan of the preflight checks. `installed` is the text of the present
+    /// override file.
+    pub fn is_committed(&self, mut plan: Plan<'_>, installed: &str) -> bool {
+        record_mounts(&mut plan);
+        // These follow from the place of the files, which is a scratch directory here.
+        let (next, previous) = (&mut plan.placement, &plan.previous);
+        next.directory.clone_from(&previous.directory);
+        next.files.clone_from(&previous.files);
+        next.is_passed = previous.is_passed;
+        next.was_listed = previous.was_listed;
+
+        let has_copies = self
+            .source
+            .sent
+            .iter()
+            .any(|sent| !sent.record.copies.is_empty());
+        override_file::render(&plan, &self.directory) == installed
+            && self.store.has(&plan)
+            && new_homes(&plan).is_empty()
+            && !has_copies
     }
 
     /// Records the plan in the cluster, the file and the engine. Returns the homes that have moved to this host.
@@ -391,6 +436,18 @@ impl Facts {
         self.console.warn_if_failed(save.await);
         Ok(moved)
     }
+}
+
+/// The stamps of the Compose files and env files of a release, including those that only the host has.
+fn stamps_of_settings(manifest: &Manifest) -> Vec<String> {
+    let sent = manifest
+        .entries
+        .iter()
+        .filter(|entry| entry.is_setting)
+        .map(|entry| &entry.path);
+    sent.chain(&manifest.absent)
+        .filter_map(|path| stamp(Path::new(path)))
+        .collect()
 }
 
 /// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.

@@ -209,6 +209,14 @@ pub fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
     format!("exited with code {code}{reason}")
 }
 
+/// Like [`describe_exit`], for a run whose exit code may be unknown.
+pub fn describe_run(run: &::docker::LastRun) -> String {
+    run.exit_code.map_or_else(
+        || "exited".to_owned(),
+        |code| describe_exit(code, run.is_out_of_memory),
+    )
+}
+
 /// A health check as written in labels or in the static file, not interpreted yet.
 #[derive(Clone, PartialEq, Eq, Default)]
 pub struct CheckSpec {

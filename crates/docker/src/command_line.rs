@@ -15,7 +15,7 @@ use host::{
     programs::program_output::{complaint, output_within, piped},
 };
 use http_body_util::Full;
-use hyper::{Request, header::HOST, http::response::Parts};
+use hyper::{Method, Request, header::HOST, http::response::Parts};
 use net::http_connection::{Body, HttpConnection};
 use tokio::{
     process::{Child, Command},
@@ -73,37 +73,42 @@ impl CommandLine {
         self: &Arc<Self>,
         request: Request<Full<Bytes>>,
     ) -> Result<((Parts, Body), Lease), EngineError> {
-        let mut connection = match timeout(CHECK_TIMEOUT, self.reuse()).await {
-            Ok(Some(connection)) => connection,
-            Ok(None) | Err(_) => self.dial().await?,
-        };
-        match connection.http.send(request).await {
-            Ok(answer) => Ok((
-                answer,
-                Lease {
-                    connection: Box::new(connection),
-                    owner: self.clone(),
-                },
-            )),
-            Err(error) => {
-                let reason = self.reason_for_end(connection.process).await;
-                Err(reason.map_or_else(|| error.into(), EngineError::CommandLine))
+        if let Some(mut kept) = self.take_idle(request.method()).await {
+            match kept.http.send(request.clone()).await {
+                Ok(answer) => return Ok((answer, self.lease(kept))),
+                Err(_) if request.method().is_safe() => {}
+                Err(error) => return Err(self.failure(kept, error).await),
             }
+        }
+        let mut new = self.dial().await?;
+        match new.http.send(request).await {
+            Ok(answer) => Ok((answer, self.lease(new))),
+            Err(error) => Err(self.failure(new, error).await),
         }
     }
 
-    /// Returns a kept connection if it answers a ping. Podman and filters close idle ones, and a request that changes
-    /// something cannot be repeated once it has failed.
-    async fn reuse(&self) -> Option<Connection> {
+    /// Returns a kept connection. Podman and filters close idle ones. A read is then sent again on a new one, but a request that
+    /// changes something cannot be repeated, so a ping goes ahead of it.
+    async fn take_idle(&self, method: &Method) -> Option<Connection> {
         let mut connection = lock(&self.idle).pop()?;
-        if !connection.http.is_open().await {
-            return None;
+        let check = async {
+            connection.http.is_open().await
+                && (method.is_safe() || connection.ping().await.is_some())
+        };
+        let is_usable = timeout(CHECK_TIMEOUT, check).await == Ok(true);
+        is_usable.then_some(connection)
+    }
+
+    fn lease(self: &Arc<Self>, connection: Connection) -> Lease {
+        Lease {
+            connection: Box::new(connection),
+            owner: self.clone(),
         }
-        let ping = Request::get("/_ping").header(HOST, AUTHORITY);
-        let ping = ping.body(Full::default()).ok()?;
-        let (_, body) = connection.http.send(ping).await.ok()?;
-        body.whole(PING_BYTES_MAX, None).await.ok()?;
-        connection.http.is_open().await.then_some(connection)
+    }
+
+    async fn failure(&self, connection: Connection, error: hyper::Error) -> EngineError {
+        let reason = self.reason_for_end(connection.process).await;
+        reason.map_or_else(|| error.into(), EngineError::CommandLine)
     }
 
     async fn dial(&self) -> Result<Connection, EngineError> {
@@ -135,6 +140,16 @@ impl CommandLine {
         let mut command = piped(&self.program);
         command.args(arguments);
         command
+    }
+}
+
+impl Connection {
+    async fn ping(&mut self) -> Option<()> {
+        let ping = Request::get("/_ping").header(HOST, AUTHORITY);
+        let ping = ping.body(Full::default()).ok()?;
+        let (_, body) = self.http.send(ping).await.ok()?;
+        body.whole(PING_BYTES_MAX, None).await.ok()?;
+        self.http.is_open().await.then_some(())
     }
 }
 

@@ -102,9 +102,10 @@ impl Deploys {
 
     /// Returns whether the result is on disk.
     pub(crate) async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
+        // Only the baselines depend on restarts.
         let history = match events.first() {
             Some(DeployEvent::Began(_)) => History::Complete,
-            _ => History::LastMinute,
+            _ => History::None,
         };
         let containers = timeout(DEPLOY_TIMEOUT, self.containers(&[project], history))
             .await

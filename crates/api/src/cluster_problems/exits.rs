@@ -5,7 +5,7 @@
 
 use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration};
 
-use discovery::docker::project;
+use discovery::docker::{compose::ONE_OFF, project};
 use docker::{DockerClient, EngineError, EngineEvent, EventAction, LastRun, RunTracker, short_id};
 use host::lock;
 use tokio::time::sleep;
@@ -14,8 +14,6 @@ use tokio::time::sleep;
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// Maximum number of containers. Only lost removal events lead there.
 const CONTAINERS_MAX: usize = 16_384;
-/// The value is `True` for a container of `docker compose run`.
-const ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// By the short ID of the container.
 #[derive(Debug, Default)]

@@ -21,7 +21,7 @@ use problem::{Error, Problem};
 
 use crate::{
     api_client::{address::Connection, agent::Agent, queries::Goal, retry::Retry},
-    terminal::{finding, output::tell},
+    terminal::{finding, output::tell, text::printable_log},
 };
 
 /// The wait for an agent that has just started.
@@ -47,7 +47,7 @@ const HISTORY: Duration = Duration::from_secs(24 * 3600);
 
 pub(super) const CONSOLE: Console = Console {
     problem: finding::print,
-    line: tell,
+    line: |line| tell(&printable_log(line)),
 };
 
 impl Cluster for Connection {

@@ -26,6 +26,7 @@ mod release_options;
 mod services;
 mod services_file;
 mod status;
+mod step_log;
 mod top;
 mod traffic;
 mod up;

@@ -5,6 +5,7 @@
 mod exit;
 pub(crate) mod finding;
 mod keyboard;
+pub(crate) mod live;
 pub(crate) mod output;
 pub(crate) mod screen;
 pub(crate) mod table;

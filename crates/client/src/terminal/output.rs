@@ -15,6 +15,7 @@ use problem::{Error, Exit};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 
 use super::{
+    live,
     table::Table,
     text::{printable, printable_json, printable_message},
     wrap::wrapped,
@@ -103,6 +104,11 @@ impl Output {
         self.width != usize::MAX
     }
 
+    /// Whether it is a terminal that can move its cursor.
+    pub(crate) fn can_redraw(&self) -> bool {
+        self.is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb")
+    }
+
     /// Returns the word for the status of an instance. A pipe gets that of the API, for which scripts search.
     pub(crate) fn status<'a>(&self, status: &'a InstanceStatus, is_host_dead: bool) -> &'a str {
         match self.is_terminal() {
@@ -157,8 +163,8 @@ impl Output {
     /// Writes text that is printable already, without breaking its lines.
     pub fn write(&mut self, text: &str) -> Result<(), Error> {
         let written = match &mut self.sink {
-            Sink::Stdout => io::stdout().write_all(text.as_bytes()),
-            Sink::Stderr => io::stderr().write_all(text.as_bytes()),
+            Sink::Stdout => live::make_room(|| io::stdout().write_all(text.as_bytes())),
+            Sink::Stderr => live::make_room(|| io::stderr().write_all(text.as_bytes())),
             #[cfg(test)]
             Sink::Kept(kept) => {
                 kept.push_str(text);

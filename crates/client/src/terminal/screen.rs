@@ -4,7 +4,7 @@ use std::io::{self, IsTerminal as _, Read as _};
 
 use problem::Error;
 use rustix::termios::{
-    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcgetwinsize, tcsetattr,
+    LocalModes, OptionalActions, SpecialCodeIndex, Termios, tcgetattr, tcsetattr,
 };
 use tokio::{
     signal::unix::{Signal, SignalKind, signal},
@@ -13,6 +13,7 @@ use tokio::{
 
 use super::{
     keyboard::{Key, Keyboard},
+    live,
     output::Output,
     viewport::{Frame, Viewport},
     wrap::wrapped,
@@ -24,8 +25,6 @@ const LEAVE: &str = "\u{1b}[?25h\u{1b}[?1049l";
 const HOME: &str = "\u{1b}[H";
 const CLEAR_LINE: &str = "\u{1b}[2K";
 const CLEAR_BELOW: &str = "\u{1b}[J";
-/// Height of a terminal that reports none.
-const DEFAULT_HEIGHT: usize = 24;
 
 /// Reason to end a wait for the user.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -84,10 +83,7 @@ impl Screen {
     pub(crate) fn draw(&mut self, frame: impl FnOnce(usize) -> Frame) -> Result<(), Error> {
         let mut output = Output::stdout();
         let width = output.width;
-        let height = tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));
-        let height = Some(height).filter(|height| *height > 0);
-        // The cursor rests in the last line.
-        let height = height.unwrap_or(DEFAULT_HEIGHT) - 1;
+        let height = live::lines_max();
         let Frame { head, rows } = frame(width);
         let frame = Frame {
             head: broken(&head, width),

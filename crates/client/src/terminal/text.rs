@@ -17,6 +17,7 @@ pub(crate) fn printable(text: &str) -> String {
 }
 
 /// Like [`printable`], for a whole line of a program's log. It keeps its tabs, and loses the sequences that colour or erase text.
+/// The states of a progress bar, which carriage returns separate, stand side by side.
 pub(crate) fn printable_log(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
     let mut plain = parts.next().unwrap_or_default().to_owned();
@@ -26,7 +27,9 @@ pub(crate) fn printable_log(line: &str) -> String {
         let after_sequence = after_numbers.strip_prefix(|char: char| char.is_ascii_alphabetic());
         plain += after_sequence.unwrap_or(part);
     }
-    let columns: Vec<_> = plain
+    let states = Vec::from_iter(plain.split('\r').filter(|state| !state.is_empty()));
+    let columns: Vec<_> = states
+        .join(" ")
         .split('\t')
         .map(|column| escaped(column, usize::MAX))
         .collect();

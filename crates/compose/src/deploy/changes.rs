@@ -30,6 +30,8 @@ pub struct Changes {
     pub(crate) error_limits: HashMap<String, f64>,
     /// The restarts that were no crash, each as the ID of the container and its number of restarts.
     pub(crate) tolerated_restarts: BTreeSet<(String, u64)>,
+    /// The services whose long `healthcheck` interval has been mentioned.
+    pub(crate) slow_checks: BTreeSet<String>,
     pub(crate) memory: Memory,
     pub(crate) shared_networks: Vec<SharedNetwork>,
 }
@@ -70,6 +72,13 @@ impl SharedNetwork {
 }
 
 impl Changes {
+    /// Whether an earlier run has left a record or a snapshot that the last stage would clear.
+    pub fn has_leftovers(&self) -> bool {
+        !(self.record.unfinished.is_empty()
+            && self.record.pending_addresses.is_empty()
+            && self.snapshots.is_empty())
+    }
+
     pub(crate) fn networks_of(&self, service: &str) -> impl Iterator<Item = &SharedNetwork> {
         self.shared_networks
             .iter()

@@ -136,15 +136,19 @@ pub const ONLY_TASK: usize = 0;
 pub trait Progress {
     /// Begins an action. The one before it has succeeded.
     fn begin(&self, task: usize, subject: &str, action: &str);
-    /// Begins an action of the only task, during which another program writes to the terminal.
-    fn begin_with_output(&self, subject: &str, action: &str) {
-        self.begin(ONLY_TASK, subject, action);
-    }
+    /// Whether the user sees each [detail](Progress::detail) at once, as on a terminal.
+    fn is_live(&self) -> bool;
+
     /// Gives the present reason for its wait.
     fn detail(&self, task: usize, detail: &str);
     /// Ends the action, if there is one.
     fn end(&self, task: usize, ending: Ending<'_>);
+    /// Says something on which the user may need to act.
     fn warn(&self, text: &str);
+
+    /// Says a routine fact.
+    fn note(&self, text: &str);
+
     fn show_log(&self, container: &str, lines: &[String]);
 }
 

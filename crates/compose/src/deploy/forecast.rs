@@ -30,7 +30,7 @@ pub(super) async fn changes(
     let services = Vec::from_iter(release.services().filter(|name| release.replicas(name) > 0));
     let mut compared = Vec::from_iter(release.plan.containers);
     compared.retain(|container| services.contains(&container.service.as_str()));
-    if services.is_empty() {
+    if services.is_empty() || are_known_to_be_current(release, &compared) {
         return Ok(Changes::default());
     }
     let overrides = without_copied_files(release.project);
@@ -83,6 +83,25 @@ pub(super) async fn changes(
         }
     }
     Ok(changes)
+}
+
+/// Whether a stage can do without a dry run. That of the preflight checks has covered the images, networks and volumes, and the
+/// hashes cover what a stage can change.
+fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
+    let plan = release.plan;
+    let Some(outdated) = plan
+        .stage
+        .as_ref()
+        .and_then(|stage| stage.outdated.as_ref())
+    else {
+        return false;
+    };
+    plan.recreated.is_empty()
+        && containers.iter().all(|container| {
+            !outdated.contains(&container.id)
+                && has_settings(plan, container)
+                && !has_temporary_name(container)
+        })
 }
 
 /// Returns an override for the secrets and configs that Compose copies into a container, which the

@@ -1,21 +1,13 @@
 //! The images of a release. They are complete before any container is touched.
 
-use std::{
-    collections::BTreeMap,
-    env, io,
-    process::{ExitStatus, Stdio},
-};
+use std::{collections::BTreeMap, env};
 
 use discovery::docker::compose::PROJECT;
 use docker::Image;
 use problem::{Code, Error, Problem};
-use tokio::{
-    io::{AsyncBufReadExt as _, BufReader},
-    process::Command,
-};
 
 use super::{
-    build_context,
+    build_context, build_log,
     effects::{Ending, Engine as _, ONLY_TASK, Progress},
     engine::DockerEngine,
     record::Record,
@@ -27,7 +19,7 @@ use crate::{
     engine::{Store, image},
     errors::program_error,
     options::DeployOptions,
-    programs::variables::UNSET_WARNING,
+    output::{BUILD, PULL},
 };
 
 /// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
@@ -81,7 +73,7 @@ impl Provider<'_> {
                 .await;
             before.extend(image.map(|image| (*name, image)));
         }
-        let outcome = self.run("build", &arguments, services).await;
+        let outcome = self.run(BUILD, &arguments, services).await;
         // A failed build may have finished some of its images.
         self.console.warn_if_failed(self.record_build(before).await);
         outcome.map_err(|error| error.problem.coded(Code::BuildFailed).into())
@@ -147,7 +139,7 @@ impl Provider<'_> {
         let services = pulled(self.engine, self.release, options).await;
         let outcome = self
             .run(
-                "pull",
+                PULL,
                 if options.pull { ALWAYS } else { &["pull"] },
                 &services,
             )
@@ -167,7 +159,7 @@ impl Provider<'_> {
         let tags = stored_record(self.engine).await?.overwritten_tags;
         // The built image can still run, so a failure gets only the warning below.
         if self
-            .run("pull", ALWAYS, &self.overwritten(&tags).await)
+            .run(PULL, ALWAYS, &self.overwritten(&tags).await)
             .await
             .is_err()
         {
@@ -202,31 +194,29 @@ impl Provider<'_> {
         services
     }
 
-    /// Runs Compose's `build` or `pull`. Its output goes to standard error, and it has no time limit.
+    /// Runs Compose's `build` or `pull`.
     async fn run(&self, action: &str, arguments: &[&str], services: &[&str]) -> Result<(), Error> {
         if services.is_empty() {
             return Ok(());
         }
-        self.progress
-            .begin_with_output(&services.join(", "), action);
+        // `sidecar up` has warned already, with the names that are safe to print.
+        if self.release.plan.stage.is_none() && !self.release.project.unset_variables.is_empty() {
+            let warning =
+                Problem::warning("variables", "the project uses a variable that is not set");
+            self.console
+                .warn([warning.fix("to see its name, run `docker compose config --quiet`")]);
+        }
+        self.progress.begin(ONLY_TASK, &services.join(", "), action);
         let mut command = self
             .engine
             .compose_for_user(arguments)
             .with(services)
             .command();
-        command
-            .stdin(Stdio::null())
-            .stdout(io::stderr())
-            .stderr(io::stderr());
+
         if env::var_os(NO_ATTESTATIONS).is_none() {
             command.env(NO_ATTESTATIONS, "1");
         }
-        // A pipe costs the user Compose's live progress, so it is used only where needed.
-        let status = match self.release.project.unset_variables.is_empty() {
-            true => command.status().await,
-            false => self.run_without_unset_warnings(command).await,
-        };
-        let cause = match status {
+        let cause = match build_log::run(command, self.progress, self.console).await {
             Ok(status) if status.success() => {
                 self.progress.end(ONLY_TASK, Ending::Done);
                 return Ok(());
@@ -238,25 +228,6 @@ impl Provider<'_> {
             &format!("cannot {action} the images, so nothing was changed"),
             &cause,
         ))
-    }
-
-    async fn run_without_unset_warnings(&self, mut command: Command) -> io::Result<ExitStatus> {
-        // `sidecar up` has warned already, with the names that are safe to print.
-        if self.release.plan.stage.is_none() {
-            let warning =
-                Problem::warning("variables", "the project uses a variable that is not set");
-            self.console
-                .warn([warning.fix("to see its name, run `docker compose config --quiet`")]);
-        }
-        let mut child = command.stderr(Stdio::piped()).spawn()?;
-        let mut lines = BufReader::new(child.stderr.take().expect("it is piped")).split(b'\n');
-        while let Some(line) = lines.next_segment().await? {
-            let line = String::from_utf8_lossy(&line);
-            if !line.contains(UNSET_WARNING) {
-                (self.console.line)(&line);
-            }
-        }
-        child.wait().await
     }
 }
 

@@ -9,6 +9,7 @@
 
 mod batches;
 mod build_context;
+mod build_log;
 pub mod changes;
 pub mod effects;
 pub mod engine;

@@ -13,6 +13,7 @@ use super::{
     settings::GRACE_PERIOD,
 };
 use crate::{
+    output::{self, StopFirst},
     plan::Plan,
     project::{ComposeService, LocalContainer, Project, mount::Persistence},
 };
@@ -81,6 +82,25 @@ pub fn services_of(containers: &[LocalContainer]) -> String {
         .map(|container| container.service.as_str())
         .collect();
     some_of(services)
+}
+
+/// Like [`Release::subject`], for a step on these containers.
+pub(super) fn subject_of(containers: &[LocalContainer]) -> String {
+    let services = |are_stand_ins| {
+        let own = containers
+            .iter()
+            .filter(|container| container.is_stand_in == are_stand_ins);
+        Vec::from_iter(BTreeSet::from_iter(
+            own.map(|container| container.service.as_str()),
+        ))
+    };
+    subject(&services(false), services(true).len())
+}
+
+fn subject(services: &[&str], stand_ins: usize) -> String {
+    let mut names = Vec::from_iter(services.iter().map(ToString::to_string));
+    names.extend((stand_ins > 0).then(|| counted(stand_ins, output::STAND_IN)));
+    names.join(", ")
 }
 
 pub(super) fn names_of(containers: &[LocalContainer]) -> String {
@@ -166,11 +186,34 @@ impl<'a> Release<'a> {
 
     /// Names some services. Stand-ins are only counted.
     pub fn subject(&self, services: &[&str]) -> String {
-        let local = services.iter().filter(|name| self.is_local(name));
-        let mut names: Vec<_> = local.map(ToString::to_string).collect();
-        let stand_ins = services.len() - names.len();
-        names.extend((stand_ins > 0).then(|| counted(stand_ins, "stand-in")));
-        names.join(", ")
+        let local = Vec::from_iter(services.iter().copied().filter(|name| self.is_local(name)));
+        subject(&local, services.len() - local.len())
+    }
+
+    /// The services that stop first in these steps.
+    pub fn stops(&self, steps: &[Step<'_>]) -> Vec<StopFirst> {
+        let replacements = steps.iter().flat_map(|step| match step {
+            Step::Replace(together) => &together[..],
+            _ => &[],
+        });
+        replacements
+            .filter_map(|replacement| self.stop_first(replacement))
+            .collect()
+    }
+
+    pub(super) fn stop_first(&self, replacement: &Replacement<'_>) -> Option<StopFirst> {
+        let Strategy::StopFirst(reason) = replacement.strategy else {
+            return None;
+        };
+        let (name, mut reason) = (replacement.services[0], reason.to_owned());
+        if self.service(name).has_fixed_port() && self.plan.can_have_ingress(name) {
+            let setting = self.plan.advice().ingress_setting();
+            reason += &format!("; {setting} would keep its published ports open");
+        }
+        Some(StopFirst {
+            service: name.to_owned(),
+            reason,
+        })
     }
 
     /// The containers of services that the project no longer has.

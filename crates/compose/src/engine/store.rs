@@ -75,6 +75,17 @@ impl Store {
 
     /// Stores the placement of a plan, and keeps what `sidecar deploy` has recorded.
     pub async fn save(&self, plan: &Plan<'_>, first_file: &Path) -> Result<(), Error> {
+        self.replace(&plan.project.name, self.next_body(plan, first_file))
+            .await
+    }
+
+    /// Whether the placement of a plan is stored already.
+    pub(crate) fn has(&self, plan: &Plan<'_>) -> bool {
+        self.body()
+            .is_some_and(|stored| *stored == self.next_body(plan, stored.file.as_ref()))
+    }
+
+    fn next_body(&self, plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
         let mut body = body(plan, first_file);
         if let Some(earlier) = self.body() {
             body.releases = earlier.releases.clone();
@@ -82,7 +93,7 @@ impl Store {
             body.portless
                 .retain(|name| plan.project.ports(name).is_empty());
         }
-        self.replace(&plan.project.name, body).await
+        body
     }
 
     /// Stores the placement of a project without containers, and drops the record of its deploys.

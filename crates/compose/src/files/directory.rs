@@ -52,6 +52,9 @@ pub struct Record {
     /// That version deletes every copy listed here, so nothing is added.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) fingerprints: BTreeMap<String, String>,
+    /// The answers of Compose that the next deploy may reuse, by the checksums of their questions.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub compose_answers: BTreeMap<String, String>,
 }
 
 /// A copy of data, as a failed move left it.

@@ -78,6 +78,8 @@ pub struct Plan<'a> {
     pub records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
+    /// Services that a later stage brings here with their data. Only their callees get stand-ins already.
+    arriving: BTreeSet<&'a str>,
     /// Services of profiles that stay as they are, for `docker compose run`.
     pub tools: BTreeSet<&'a str>,
     /// Services that would be tools on the host of another service, each with that one.
@@ -124,12 +126,30 @@ impl<'a> Plan<'a> {
         cluster: &'a ClusterFacts,
         containers: &'a [LocalContainer],
     ) -> Self {
+        Self::of_stage(project, services, previous, cluster, containers, None)
+    }
+
+    pub fn of_stage(
+        project: &'a Project,
+        services: BTreeSet<String>,
+        previous: Option<&Placement>,
+        cluster: &'a ClusterFacts,
+        containers: &'a [LocalContainer],
+        stage: Option<Stage>,
+    ) -> Self {
         let previous = previous.cloned().unwrap_or_default();
         let names = || project.service_names();
         let chosen = names().filter(|name| services.contains(*name));
+        let is_arriving = |name: &&str| {
+            stage
+                .iter()
+                .flat_map(|stage| &stage.arriving)
+                .any(|other| other == name)
+        };
         let mut plan = Self {
             project,
             cluster,
+            arriving: names().filter(is_arriving).collect(),
             local: match cluster.is_guest {
                 true => chosen.collect(),
                 false => with_jobs(project, chosen.collect()),
@@ -143,7 +163,7 @@ impl<'a> Plan<'a> {
             recreated: BTreeMap::new(),
             hashes: BTreeMap::new(),
             drawbacks: Vec::new(),
-            stage: None,
+            stage,
             unfinished_copies: Vec::new(),
             placement: Placement {
                 project: project.name.clone(),
@@ -214,11 +234,15 @@ impl<'a> Plan<'a> {
         self.local.contains(name) || self.tools.contains(name)
     }
 
-    /// Whether a service of this host can call this one.
+    /// The services for which this host has stand-ins.
+    fn callers(&self) -> impl Iterator<Item = &'a str> {
+        self.local.union(&self.tools).chain(&self.arriving).copied()
+    }
+
+    /// Whether one of them can call this service.
     fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
-            .local
-            .union(&self.tools)
+            .callers()
             .flat_map(|caller| self.project.callees(caller));
         callees.any(|callee| callee == name)
     }
@@ -338,15 +362,14 @@ impl<'a> Plan<'a> {
     /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
     fn stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
         let (project, service) = (self.project, &self.project.services[name]);
-        let local = || {
-            self.local
-                .union(&self.tools)
-                .map(|local| &project.services[*local])
-        };
-        let is_awaited = local().any(|local| local.depends_on.contains_key(name));
-        let has_foreign_callers = self.local.is_empty()
-            || service.has_proxy_settings()
-            || project.has_external_network(service);
+        let is_awaited = self
+            .callers()
+            .any(|caller| project.services[caller].depends_on.contains_key(name));
+        // A host without services has stand-ins for all. It adds none for the moment before its first service arrives.
+        let serves_all = self.local.is_empty()
+            && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
+        let has_foreign_callers =
+            serves_all || service.has_proxy_settings() || project.has_external_network(service);
         if project.is_job(name) || !(is_awaited || has_foreign_callers || self.has_caller(name)) {
             return None;
         }

@@ -297,8 +297,8 @@ fn by_default_names() -> Option<Vec<PathBuf>> {
 }
 
 fn compose_file_variable(variables: &Variables) -> Option<Vec<PathBuf>> {
-    let separator = variables.get("COMPOSE_PATH_SEPARATOR");
-    let listed = variables.get("COMPOSE_FILE")?;
+    let [listed, separator] = Variables::OF_FILES.map(|name| variables.get(name));
+    let listed = listed?;
     let paths = listed.split(separator.as_deref().unwrap_or(":"));
     Some(paths.map(PathBuf::from).collect())
 }

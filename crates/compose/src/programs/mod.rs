@@ -1,22 +1,33 @@
 //! Calls of Compose, which finds the engine and the project as the user's own commands do.
 
+pub mod answers;
 pub mod files;
+mod installation;
 pub(crate) mod process;
 pub mod variables;
 
 use std::{
+    cell::RefCell,
     collections::{BTreeMap, BTreeSet},
+    env,
     path::{Path, PathBuf},
+    rc::Rc,
 };
 
 use discovery::docker::project::STAND_IN;
 use host::programs::shell_words;
 use problem::{Error, Problem};
+use serde::Serialize;
+use serde_json::Value;
 
-use self::process::{CommandLine, run, within_timeout};
 pub use self::{
+    answers::Answers,
     files::{Files, OverrideFile, Selection},
     variables::Variables,
+};
+use self::{
+    answers::{Answer, Question, Topic, stamp},
+    process::{CommandLine, run, within_timeout},
 };
 use crate::{errors::program_error, files::Environment, project::Project};
 
@@ -30,6 +41,11 @@ const HASH_WITHOUT_DEPENDENCIES: [u32; 3] = [2, 29, 3];
 pub struct Compose {
     line: CommandLine,
     env_files: Vec<PathBuf>,
+    answers: Rc<RefCell<Answers>>,
+    /// The stamps of Compose's own files; `None` if they are unknown.
+    installation: Option<Vec<String>>,
+    /// The stamps of all files from which Compose reads the project. Only `sidecar up` knows these, so other commands ask anew.
+    pub(crate) inputs: Option<Vec<String>>,
     /// The `--profile` flags of the commands that the user is advised to run.
     pub profiles: BTreeSet<String>,
     /// Whether `--no-deps` gives a container another hash than a plain `up` expects. Such a version also recreates all
@@ -38,21 +54,26 @@ pub struct Compose {
 }
 
 impl Compose {
-    /// Returns Compose, and its variables for the current directory.
     pub async fn find(
         project: Option<&str>,
         env_files: &[PathBuf],
         environment: &Environment,
-    ) -> Result<(Self, Variables), Error> {
+        answers: Rc<RefCell<Answers>>,
+    ) -> Result<Self, Error> {
         let mut cause = "neither `docker compose` nor `docker-compose` could be run".to_owned();
+        let mut compose = Self {
+            line: CommandLine::default(),
+            env_files: env_files.to_vec(),
+            answers,
+            installation: installation::stamps(),
+            inputs: None,
+            profiles: BTreeSet::new(),
+            hashes_dependencies: false,
+        };
         for program in [&["docker", "compose"][..], &["docker-compose"]] {
-            let mut compose = Self::new(program, project, env_files);
-            compose.line.environment.clone_from(environment);
             let line = CommandLine::new(program).with(["version", "--short"]);
-            // Each start of Compose takes a fifth of a second.
-            let (version, variables) =
-                tokio::join!(run(&line, &[]), compose.variables(Path::new(".")));
-            let Ok(version) = version else {
+            let question = compose.question_to_program(Topic::Version, &line.args);
+            let Ok(version) = compose.output(Some(question), &line, &[]).await else {
                 continue;
             };
             let numbers = version
@@ -66,7 +87,11 @@ impl Compose {
                 continue;
             }
             compose.hashes_dependencies = is_before(HASH_WITHOUT_DEPENDENCIES);
-            return Ok((compose, variables));
+            compose.line = CommandLine::new(program)
+                .with(project.into_iter().flat_map(|name| ["-p", name]))
+                .with(flags("--env-file", env_files));
+            compose.line.environment.clone_from(environment);
+            return Ok(compose);
         }
         let version = COMPOSE_MIN.map(|number| number.to_string()).join(".");
         let what = format!("this command needs Compose {version} or later");
@@ -78,22 +103,11 @@ impl Compose {
         ))
     }
 
-    fn new(program: &[&str], project: Option<&str>, env_files: &[PathBuf]) -> Self {
-        let line = CommandLine::new(program)
-            .with(project.into_iter().flat_map(|name| ["-p", name]))
-            .with(flags("--env-file", env_files));
-        let env_files = env_files.to_vec();
-        Self {
-            line,
-            env_files,
-            profiles: BTreeSet::new(),
-            hashes_dependencies: false,
-        }
-    }
-
     /// Reads the project, with the services of all profiles.
     pub async fn read(&self, files: &[PathBuf]) -> Result<Project, Error> {
-        let project = self.config(files).await;
+        let project = self
+            .config(files, self.question_on_project("read", files, ""))
+            .await;
         let mut project =
             project.map_err(|cause| program_error("Compose cannot read the project", &cause))?;
         if let Some(directory) = files.first().and_then(|first| first.parent()) {
@@ -102,9 +116,20 @@ impl Compose {
         Ok(project)
     }
 
-    /// Asks for the variables that Compose has for a project in this directory. It is given an empty project, since
-    /// `COMPOSE_FILE` may name an override file that does not exist yet.
-    pub async fn variables(&self, directory: &Path) -> Variables {
+    /// Returns the variables that Compose has for a project in this directory. Only the `wanted` ones are certain to be right.
+    pub async fn variables(&self, directory: &Path, wanted: &[&str]) -> Variables {
+        let mut variables = Variables {
+            env_files: self.env_files.clone(),
+            forwarded: self.line.environment.clone(),
+            of_compose: None,
+        };
+        let files = variables.files(directory);
+        if !variables.may_have_any(wanted, &files) {
+            return variables;
+        }
+
+        // Compose gets an empty project, since `COMPOSE_FILE` may name an override file that does not exist yet.
+        let empty = br#"{"name": "empty", "services": {}}"#;
         let directory = format!(
             "--project-directory={}",
             Path::new(".").join(directory).display()
@@ -112,12 +137,9 @@ impl Compose {
         let line = self
             .with(&["-".into()])
             .with([&directory, "config", "--environment"]);
-        let empty = br#"{"name": "empty", "services": {}}"#;
-        Variables {
-            env_files: self.env_files.clone(),
-            forwarded: self.line.environment.clone(),
-            of_compose: run(&line, empty).await.ok(),
-        }
+        let question = self.question_on_files(&line.args, &files);
+        variables.of_compose = self.output(Some(question), &line, empty).await.ok();
+        variables
     }
 
     /// Returns the services that `up` starts by itself, and those that it starts with these profiles.
@@ -136,15 +158,14 @@ impl Compose {
             return project.services.keys().cloned().collect();
         }
         let line = self.with(&files.of_user).with(["config", "--services"]);
-        if let Ok(listed) = run(&line, &[]).await {
+        let question = self.question_on_project("active", &files.of_user, "");
+        if let Ok(listed) = self.output(question, &line, &[]).await {
             active.extend(listed.lines().map(str::to_owned));
         } else {
             // A service requires one of an inactive profile, which only the override file makes valid.
-            let listed = self
-                .variables(&files.directory)
-                .await
-                .get("COMPOSE_PROFILES");
-            let listed = listed.unwrap_or_default();
+            const NAME: &str = "COMPOSE_PROFILES";
+            let variables = self.variables(&files.directory, &[NAME]).await;
+            let listed = variables.get(NAME).unwrap_or_default();
             profiles.extend(listed.split(',').map(|profile| profile.trim().to_owned()));
         }
         for (name, service) in &project.services {
@@ -156,15 +177,22 @@ impl Compose {
         active
     }
 
-    /// Reads the project with the override file. A Compose of unknown version may ignore `!override`.
-    pub async fn validate(&self, files: &[PathBuf]) -> Result<Project, Error> {
+    /// Reads the project with an override file, which has this text. A Compose of unknown version may ignore `!override`.
+    pub async fn validate(
+        &self,
+        files: &Files,
+        draft: &Path,
+        text: &str,
+    ) -> Result<Project, Error> {
         let fail = |cause: &str| {
             program_error(
                 "Compose rejected sidecar's override file, so nothing was changed",
                 cause,
             )
         };
-        let validated = self.config(files).await.map_err(|cause| fail(&cause))?;
+        let question = self.question_on_project("validate", &files.of_user, text);
+        let validated = self.config(&files.with(draft), question).await;
+        let validated = validated.map_err(|cause| fail(&cause))?;
         let mut stand_ins = validated
             .services
             .values()
@@ -187,7 +215,13 @@ impl Compose {
             "--no-consistency",
             "--hash=*",
         ]);
-        let listed = run(&line, validated.document.as_bytes()).await;
+        let question = self.question_to_program(
+            Topic::Hashes,
+            &(&validated.name, hashed_settings(validated)),
+        );
+        let listed = self
+            .output(Some(question), &line, validated.document.as_bytes())
+            .await;
         let listed = listed.map_err(|cause| {
             program_error(
                 "cannot tell which containers `docker compose up` will recreate",
@@ -200,7 +234,18 @@ impl Compose {
             .collect())
     }
 
-    async fn config(&self, files: &[PathBuf]) -> Result<Project, String> {
+    async fn config(
+        &self,
+        files: &[PathBuf],
+        question: Option<Question>,
+    ) -> Result<Project, String> {
+        let answer = self.ask(question, self.run_config(files)).await?;
+        let mut project = Project::parse(&answer.output)?;
+        project.unset_variables = variables::unset_in(&answer.messages);
+        Ok(project)
+    }
+
+    async fn run_config(&self, files: &[PathBuf]) -> Result<Answer, String> {
         let line = self
             .with(files)
             .with(["--profile=*", "config", "--format=json"]);
@@ -213,9 +258,72 @@ impl Compose {
                 within_timeout(line.with(["--no-consistency"]).command(), &[]).await?
             }
         };
-        let mut project = Project::parse(&String::from_utf8_lossy(&output.stdout))?;
-        project.unset_variables = variables::unset_in(&String::from_utf8_lossy(&output.stderr));
-        Ok(project)
+        Ok(Answer {
+            output: String::from_utf8_lossy(&output.stdout).into_owned(),
+            messages: String::from_utf8_lossy(&output.stderr).into_owned(),
+        })
+    }
+
+    async fn output(
+        &self,
+        question: Option<Question>,
+        line: &CommandLine,
+        input: &[u8],
+    ) -> Result<String, String> {
+        let run = async { run(line, input).await.map(Answer::from) };
+        Ok(self.ask(question, run).await?.output)
+    }
+
+    /// Runs Compose, unless it has answered the question before. A failure is never remembered.
+    async fn ask(
+        &self,
+        question: Option<Question>,
+        run: impl Future<Output = Result<Answer, String>>,
+    ) -> Result<Answer, String> {
+        let Some(question) = question else {
+            return run.await;
+        };
+        let known = self.answers.borrow().get(&question);
+        let answer = match known {
+            Some(answer) => answer,
+            None => run.await?,
+        };
+        self.answers.borrow_mut().insert(question, answer.clone());
+        Ok(answer)
+    }
+
+    /// A question whose answer depends on no file of the project.
+    fn question_to_program(&self, topic: Topic, input: &impl Serialize) -> Question {
+        Question::new(
+            &(topic, &self.installation, input),
+            self.installation.is_some().then_some(topic),
+        )
+    }
+
+    fn question_on_files(&self, input: &impl Serialize, files: &[PathBuf]) -> Question {
+        let stamps = Vec::from_iter(files.iter().map(|file| stamp(file)));
+        let directory = env::current_dir().unwrap_or_default().display().to_string();
+        Question::new(
+            &(
+                input,
+                directory,
+                &self.line.args,
+                &self.line.environment,
+                stamps,
+            ),
+            None,
+        )
+    }
+
+    /// The comments of an override file change with each placement, and mean nothing to Compose.
+    fn question_on_project(
+        &self,
+        kind: &str,
+        files: &[PathBuf],
+        override_text: &str,
+    ) -> Option<Question> {
+        let settings = Vec::from_iter(override_text.lines().filter(|line| !line.starts_with('#')));
+        Some(self.question_on_files(&(kind, self.inputs.as_ref()?, settings), files))
     }
 
     /// Returns the beginning of a command for the user.
@@ -238,6 +346,18 @@ impl Compose {
     pub fn with(&self, files: &[PathBuf]) -> CommandLine {
         self.line.clone().with(flags("-f", files))
     }
+}
+
+/// The services without their builds, which are no part of a hash, and lead to a scratch directory in the preflight checks.
+fn hashed_settings(project: &Project) -> Value {
+    let mut document: Value = host::json::decode(&project.document).unwrap_or_default();
+    let mut services = document["services"].take();
+    for (_, service) in services.as_object_mut().into_iter().flatten() {
+        if let Some(settings) = service.as_object_mut() {
+            settings.remove("build");
+        }
+    }
+    services
 }
 
 fn flags(flag: &str, paths: &[PathBuf]) -> impl Iterator<Item = String> {

@@ -1,6 +1,10 @@
 //! The variables that steer Compose, such as `COMPOSE_FILE`.
 
-use std::{collections::BTreeSet, env, path::PathBuf};
+use std::{
+    collections::BTreeSet,
+    env,
+    path::{Path, PathBuf},
+};
 
 use host::files::user_file;
 
@@ -18,11 +22,41 @@ pub struct Variables {
     /// As given with `--env-file`.
     pub(crate) env_files: Vec<PathBuf>,
     pub(crate) forwarded: Environment,
-    /// The output of `config --environment`; `None` from a Compose that lacks this flag.
+    /// The output of `config --environment`; `None` if Compose was not asked, or lacks this flag.
     pub(crate) of_compose: Option<String>,
 }
 
 impl Variables {
+    /// The variables that select the files of a project.
+    pub(crate) const OF_FILES: [&str; 2] = ["COMPOSE_FILE", "COMPOSE_PATH_SEPARATOR"];
+
+    /// The files in which Compose looks for the variables of a project in this directory.
+    pub(super) fn files(&self, directory: &Path) -> Vec<PathBuf> {
+        if self.env_files.is_empty() {
+            vec![".env".into(), directory.join(".env")]
+        } else {
+            self.env_files.clone()
+        }
+    }
+
+    /// Whether one of these variables may have a value that only Compose can work out.
+    pub(super) fn may_have_any(&self, names: &[&str], files: &[PathBuf]) -> bool {
+        let names = Vec::from_iter(
+            names
+                .iter()
+                .filter(|name| self.forwarded.get(name).is_none()),
+        );
+        let is_set = |name: &str| env::var_os(name).is_some() || self.forwarded.get(name).is_some();
+        let may_name_one = |file: &PathBuf| match user_file::read(file, FILE_BYTES_MAX) {
+            Ok(text) => names.iter().any(|name| text.contains(**name)),
+            Err(_) => file.exists(),
+        };
+        !names.is_empty()
+            && (is_set("COMPOSE_ENV_FILES")
+                || names.iter().any(|name| is_set(name))
+                || files.iter().any(may_name_one))
+    }
+
     /// Returns `None` for an empty one, too.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         if let Some(Some(value)) = self.forwarded.0.get(name) {

@@ -54,6 +54,8 @@ pub struct LocalContainer {
     pub health: HealthState,
     /// Output of the last run of that check.
     pub health_output: String,
+    /// The `interval` of its `healthcheck`, until that has run once.
+    pub(crate) first_check_after: Option<Duration>,
     /// Its label `HealthCheck`.
     pub check_label: Option<String>,
     /// Its first process, as the engine numbers it.
@@ -130,6 +132,9 @@ impl LocalContainer {
             restart_policy: container.restart_policy(),
             health: state.health.status,
             health_output: state.health.output().to_owned(),
+            first_check_after: (state.health.status == HealthState::Starting
+                && !state.health.has_result())
+            .then(|| config.check_interval()),
             check_label: config.label("HealthCheck").map(str::to_owned),
             process: state.pid,
             has_host_network: container.has_host_network(),

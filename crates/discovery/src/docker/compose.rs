@@ -25,7 +25,7 @@ const PROJECTS_MAX: usize = 4;
 const PROJECT_CHARS_MAX: usize = 64;
 
 /// `True` for containers of `docker compose run`, `False` for those of `up`.
-const ONE_OFF: &str = "com.docker.compose.oneoff";
+pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// Whether it runs a single command. It has all labels of its service, but is not meant to serve.
 pub(super) fn is_one_off(container: &Container) -> bool {

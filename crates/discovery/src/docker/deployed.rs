@@ -60,6 +60,7 @@ pub struct Restart {
 /// How far back the starts and restarts of containers are read. Each container takes a request or two.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum History {
+    None,
     LastMinute,
     Complete,
 }
@@ -119,6 +120,7 @@ pub async fn containers(
             ..DeployedContainer::default()
         };
         let needs_details = match deployed.state {
+            _ if history == History::None => false,
             RunState::Stopped(code) => code == Some(KILLED),
             RunState::Restarting => true,
             _ => history == History::Complete || container.is_new(),

@@ -13,6 +13,8 @@ while read -r method path version; do
         */gone*) answer 404 '{"message":"No such container"}' ;;
         */slow/*) read -r never ;;
         */last/*) answer 200 '{}'; read -r next; exit ;;
+        /_ping) pings=$((pings + 1)); answer 200 OK ;;
+        */pings/*) answer 200 "{\"Name\":\"${pings:-0}\"}" ;;
         */start) answer 304 '' ;;
         /images/create*) answer 200 '{"errorDetail":{"message":"no space"}}' ;;
         *) answer 200 "{\"Name\":\"$$\"}" ;;
@@ -63,6 +65,24 @@ async fn connection_that_has_ended_unnoticed_fails_no_change() {
     let client = client(ENGINE);
     client.describe("last").await.unwrap();
     client.stop("web").await.unwrap();
+}
+
+#[tokio::test]
+async fn connection_that_has_ended_unnoticed_fails_no_read() {
+    let client = client(ENGINE);
+    let first = process_of(&client).await;
+    client.describe("last").await.unwrap();
+    assert_ne!(process_of(&client).await, first);
+}
+
+#[tokio::test]
+async fn read_takes_no_ping() {
+    let client = client(ENGINE);
+    for _ in 0..3 {
+        assert_eq!(client.describe("pings").await.unwrap().name(), "0");
+    }
+    client.start("web").await.unwrap();
+    assert_eq!(client.describe("pings").await.unwrap().name(), "1");
 }
 
 #[tokio::test]

@@ -1,6 +1,6 @@
 //! Description of one container (`GET /containers/ID/json`).
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, time::Duration};
 
 use serde::{Deserialize, Deserializer};
 use serde_json::{Map, Value};
@@ -11,6 +11,9 @@ use super::{
     restart_policy::RestartPolicy,
     state::{ContainerState, HealthState},
 };
+
+/// Docker's default for the `interval` of a health check.
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
 
 /// A container, running or not. Times are in RFC 3339, with the year 1 for "never".
 #[derive(Debug, Default, Deserialize)]
@@ -93,6 +96,8 @@ pub struct Config {
     pub stop_timeout: Option<i64>,
     #[serde(default, deserialize_with = "or_default")]
     pub(super) exposed_ports: Map<String, Value>,
+    #[serde(default)]
+    healthcheck: Value,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -148,6 +153,11 @@ impl Description {
 }
 
 impl Health {
+    /// Whether the check has run at least once.
+    pub fn has_result(&self) -> bool {
+        self.log.as_ref().is_some_and(|log| !log.is_empty())
+    }
+
     /// Output of the last run of the check.
     pub fn output(&self) -> &str {
         let last = self.log.as_ref().and_then(|log| log.last());
@@ -157,6 +167,14 @@ impl Health {
 }
 
 impl Config {
+    /// The time between two runs of its health check, if it has one.
+    pub fn check_interval(&self) -> Duration {
+        let nanos = self.healthcheck["Interval"]
+            .as_u64()
+            .filter(|nanos| *nanos > 0);
+        nanos.map_or(CHECK_INTERVAL, Duration::from_nanos)
+    }
+
     pub fn label(&self, name: &str) -> Option<&str> {
         self.labels.as_ref()?.get(name)?.as_deref()
     }

@@ -2,7 +2,7 @@
 
 use catalog::Status;
 use discovery::{
-    describe_exit,
+    describe_exit, describe_run,
     docker::deployed::{DeployedContainer, Restart, RunState},
 };
 
@@ -169,10 +169,7 @@ fn difference(container: &DeployedContainer, kind: DifferenceKind, fault: &str) 
 
 fn restart_loop(container: &DeployedContainer) -> Difference {
     let restart @ Restart { last_run, .. } = container.restart.unwrap_or_default();
-    let exit = match last_run.exit_code {
-        Some(code) => describe_exit(code, last_run.is_out_of_memory),
-        None => "exited".to_owned(),
-    };
+    let exit = describe_run(&last_run);
     let seconds = restart.ran_for().as_secs_f64();
     let fault = format!("{exit} after {seconds:.1} s and was restarted");
     difference(container, DifferenceKind::Restarting, &fault)

@@ -12,6 +12,7 @@ use std::{
 
 use compose::{
     files::{Conflict, Manifest, Mount, history::PastDeploy},
+    output::StopFirst,
     rules::{Action, Data, FailedCheck, teardown::Declarations},
 };
 use docker::is_anonymous_volume;
@@ -48,6 +49,8 @@ pub struct Opening {
     pub docker: Vec<String>,
     /// Whether the host prints the greeting before the output of that `docker`.
     pub marks_output: bool,
+    /// Whether the user has a terminal, so that the host reports each step as it begins.
+    pub has_terminal: bool,
     /// The directory of the user who has logged in. The host sets it before `sudo`.
     pub home: String,
 }
@@ -128,6 +131,32 @@ pub enum Request {
         is_complete: bool,
         covers_all_hosts: bool,
     },
+    /// Prints these logs, also those of later containers, until the session ends. Answers after a moment with whether more can come.
+    FollowLogs(LogSelection),
+}
+
+/// The arguments of `sidecar logs`.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct LogSelection {
+    /// Empty for all.
+    pub services: Vec<String>,
+    pub tail: Option<String>,
+    pub since: Option<String>,
+    pub timestamps: bool,
+}
+
+impl LogSelection {
+    pub(crate) fn includes(&self, service: &str) -> bool {
+        self.services.is_empty() || self.services.iter().any(|name| name == service)
+    }
+
+    /// The flags of Docker and Compose that say where a log begins.
+    pub(crate) fn start_flags(&self) -> Vec<String> {
+        let tail = self.tail.iter().map(|number| format!("--tail={number}"));
+        tail.chain(self.since.iter().map(|time| format!("--since={time}")))
+            .collect()
+    }
 }
 
 /// A host, before it has seen the release.
@@ -375,6 +404,9 @@ pub struct Work {
     /// The IDs of containers that restart with a dependency, or by `--recreate`. A stage does not see these reasons.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
+    /// Facts that ask for no action.
+    pub notes: Vec<String>,
+    pub stops: Vec<StopFirst>,
     /// The pulled images of the services that move to or from this host.
     pub images: Vec<ServiceImage>,
     /// For each service that moves, its variables such as `PGDATA`.

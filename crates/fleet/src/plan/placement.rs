@@ -1,7 +1,7 @@
 //! The rules for the whole project: each service has a host, and the hosts agree on the files.
 
 use compose::rules::Data;
-use host::text::some_of;
+use host::text::{some_of, suggest::similar};
 use problem::Problem;
 
 use super::facts::{Host, UpOptions, services};
@@ -70,11 +70,21 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
     {
         errors.push(Problem::failed("up", unknown("service", name, &known)));
     }
+    let is_misspelt = |name: &str| {
+        let mut unknown = settings.placed().filter(|listed| !known.contains(listed));
+        unknown.any(|listed| {
+            similar(listed, &known)
+                .first()
+                .is_some_and(|meant| *meant == name)
+        })
+    };
     for service in all
         .iter()
         .filter(|service| !service.is_job && !settings.is_placed(&service.name))
     {
-        if service.is_active || options.services.contains(&service.name) {
+        if (service.is_active || options.services.contains(&service.name))
+            && !is_misspelt(&service.name)
+        {
             let problem = Problem::failed(
                 "file",
                 format!("the service {} is not assigned to any host", service.name),

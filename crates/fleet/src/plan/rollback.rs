@@ -22,7 +22,7 @@ impl<'a> FailedRun<'a> {
             let mut stages = self
                 .completed
                 .iter()
-                .filter_map(|step| stage_for(host, step));
+                .filter_map(|step| step.stage_for(host));
             hosts[host].action(name).is_none()
                 || stages
                     .any(|stage| stage.kind != StageKind::Start && stage.subjects.contains(name))
@@ -41,7 +41,7 @@ impl<'a> FailedRun<'a> {
     /// The stage that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
     pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
         let mut steps = self.completed.iter().chain(self.failed).rev();
-        let last = steps.find_map(|step| stage_for(host, step));
+        let last = steps.find_map(|step| step.stage_for(host));
         let applied = BTreeSet::from_iter(
             last.map_or(&hosts[host].description.services, |stage| &stage.services),
         );
@@ -77,14 +77,4 @@ impl<'a> FailedRun<'a> {
             RunStep::Copy(_) | RunStep::Release(_) => None,
         })
     }
-}
-
-fn stage_for(host: usize, step: &RunStep) -> Option<&Stage> {
-    let RunStep::Release(stages) = step else {
-        return None;
-    };
-    stages
-        .iter()
-        .find(|(other, _)| *other == host)
-        .map(|(_, stage)| stage)
 }

@@ -3,7 +3,8 @@
 //! What serves is replaced on one host at a time. What runs nowhere starts on all its hosts at once, and its health is awaited as
 //! late as possible, since it may depend on a later start. Nothing is removed before all else has passed.
 //!
-//! A service that moves with its data is down until it starts on its new host, so that start comes before all unrelated work. Its
+//! A service that moves with its data is down until it starts on its new host. So that host starts its stand-ins before the move,
+//! and the service before all unrelated work. Its
 //! health check follows at once, while the old container still exists for a rollback. That needs its callees to be reachable.
 //! They are not while plain Compose runs them, so then moved services start together and are checked late, like any first start.
 
@@ -19,7 +20,7 @@ use super::{
     inputs::InputCopy,
     moves::Move,
 };
-use crate::messages::Service;
+use crate::messages::{Revision, Service};
 
 #[derive(Debug, Clone)]
 pub enum RunStep {
@@ -27,6 +28,18 @@ pub enum RunStep {
     Move(Move),
     /// These hosts work at the same time.
     Release(Vec<(usize, Stage)>),
+}
+
+impl RunStep {
+    pub(super) fn stage_for(&self, host: usize) -> Option<&Stage> {
+        let Self::Release(stages) = self else {
+            return None;
+        };
+        stages
+            .iter()
+            .find(|(other, _)| *other == host)
+            .map(|(_, stage)| stage)
+    }
 }
 
 /// An action for a service, on the host with this position.
@@ -202,8 +215,27 @@ impl<'a> Scheduler<'a> {
             self.add_first_starts(ready);
             self.active_moves.push(planned);
         }
+        self.prepare_new_host(planned);
         self.open_moves.remove(position);
         self.steps.push(RunStep::Move(planned.clone()));
+    }
+
+    /// Adds a stage that starts only stand-ins, unless an earlier one has done so. A host that has an old copy of the data is left
+    /// as it is until the move has settled which copy counts.
+    fn prepare_new_host(&mut self, planned: &Move) {
+        let host = &self.hosts[planned.to];
+        let has_old_copy = planned
+            .services
+            .iter()
+            .any(|name| host.data(name) == Data::Here);
+        let is_prepared = self
+            .steps
+            .iter()
+            .any(|step| step.stage_for(planned.to).is_some());
+        if host.description.revision >= Revision::V0_8 && !has_old_copy && !is_prepared {
+            let stage = self.stage(planned.to, StageKind::Start, Vec::new());
+            self.steps.push(RunStep::Release(vec![(planned.to, stage)]));
+        }
     }
 
     fn is_stopped_for_move(&self, name: &str) -> bool {
@@ -307,9 +339,17 @@ impl<'a> Scheduler<'a> {
                 services.extend_from_slice(&open.services);
             }
         }
+        let arriving = self.open_moves.iter().filter(|open| open.to == index);
         Stage {
             services,
             moving,
+            arriving: arriving.flat_map(|open| open.services.clone()).collect(),
+            announced_stops: host
+                .work
+                .stops
+                .iter()
+                .map(|stop| stop.service.clone())
+                .collect(),
             kind,
             subjects,
             restarted: host.work.restarted.clone(),

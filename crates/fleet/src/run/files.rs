@@ -1,15 +1,18 @@
 //! Sends the checkout to the hosts, and reports what that changes.
 
-use std::{io, path::Path, thread};
+use std::{io, path::Path, thread, time::Instant};
 
 use compose::files::{Manifest, at, content, git};
-use host::text::{at_most, some_of};
+use host::text::{at_most, counted, some_of};
 use problem::{Error, Problem};
 
-use super::hosts::Hosts;
+use super::{
+    hosts::{Hosts, Reporter},
+    meter::Meter,
+};
 use crate::{
     messages::{HostFile, Request},
-    plan::{Host, UpOptions, variables},
+    plan::{Host, UpOptions, moves::size, variables},
     project::Checkout,
     transport::{
         Session,
@@ -21,15 +24,21 @@ const PART: &str = "files";
 
 /// Maximum number of deleted files that are listed.
 const DELETIONS_MAX: usize = 50;
+/// An upload with fewer bytes and files than these is over too soon for a line.
+const SHOWN_BYTES_MIN: u64 = 1_000_000;
+const SHOWN_FILES_MIN: usize = 1000;
 
 pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Manifest) {
+    let reporter = hosts.reporter;
     let outcomes = thread::scope(|scope| {
         let running: Vec<_> = hosts
             .sessions
             .iter_mut()
             .zip(&mut hosts.facts)
             .map(|(session, host)| {
-                scope.spawn(|| send(session, checkout, manifest).map(|sent| host.received = sent))
+                scope.spawn(move || {
+                    send(session, checkout, manifest, reporter).map(|sent| host.received = sent)
+                })
             })
             .collect();
         running
@@ -45,8 +54,10 @@ fn send(
     session: &mut Session,
     checkout: &Checkout,
     manifest: &Manifest,
+    reporter: Reporter,
 ) -> Result<Vec<String>, Error> {
     let lacking: Vec<String> = session.ask(&Request::Offer(manifest.clone()))?;
+    let (began, mut total) = (Instant::now(), 0);
     for path in &lacking {
         // A host gets no other file of this machine.
         manifest.entry(path).ok_or_else(|| {
@@ -55,13 +66,35 @@ fn send(
                 format!("the host requested {path:?}, which is not a file of the project"),
             )
         })?;
-        let mut file = content::open(&checkout.source(path))?;
-        stream(
-            &mut || Ok(next_chunk(&mut file).map_err(at(path.as_ref()))?),
-            &mut |frame| session.send(frame),
-        )?;
+        total += checkout
+            .source(path)
+            .symlink_metadata()
+            .map_or(0, |file| file.len());
     }
-    session.answer().map(|()| lacking)
+    let summary = format!("{} ({})", counted(lacking.len(), "file"), size(total));
+    let is_shown = total >= SHOWN_BYTES_MIN || lacking.len() >= SHOWN_FILES_MIN;
+    let mut meter = Meter::new(reporter, &session.destination, PART, total);
+    if is_shown {
+        meter.say(&format!("uploading {summary}"));
+    }
+    for path in &lacking {
+        let mut file = content::open(&checkout.source(path))?;
+        let mut next = || {
+            let chunk = next_chunk(&mut file).map_err(at(path.as_ref()))?;
+            meter.add(chunk.len(), "uploaded");
+            Ok(chunk)
+        };
+        stream(&mut next, &mut |frame| session.send(frame))?;
+    }
+    session.answer::<()>()?;
+    if is_shown || meter.has_reported() {
+        reporter.done(
+            &session.destination,
+            began,
+            &format!("{PART}: upload {summary}"),
+        );
+    }
+    Ok(lacking)
 }
 
 /// The findings of the rule on files that this checkout does not settle.

@@ -2,6 +2,7 @@
 
 use std::time::Instant;
 
+use compose::output::{self, Sign};
 use problem::{Error, Problem, Severity};
 use serde::de::DeserializeOwned;
 
@@ -20,12 +21,17 @@ pub const UNCHANGED: &str = "nothing was changed";
 pub struct Reporter {
     pub line: Printer,
     pub problems: fn(&[Problem]),
+    /// Whether a line about a running step replaces the last one, as on a terminal.
+    pub is_live: bool,
 }
 
 impl Reporter {
     pub(super) fn done(self, host: &str, began: Instant, action: &str) {
-        let seconds = began.elapsed().as_secs_f64();
-        (self.line)(host, &format!("✓ {seconds:5.1} s  {action}"));
+        (self.line)(host, &output::step(Sign::Done, began.elapsed(), action));
+    }
+
+    pub(super) fn note(self, host: &str, text: &str) {
+        (self.line)(host, &output::note(text));
     }
 }
 
@@ -127,15 +133,23 @@ impl Hosts {
         request: &dyn Fn(&Host) -> Request,
         keep: &mut dyn FnMut(&mut Host, T),
     ) {
+        self.request_some(selected, request);
+        self.collect(selected, keep);
+    }
+
+    pub(super) fn request_some(
+        &self,
+        selected: &dyn Fn(&Host) -> bool,
+        request: &dyn Fn(&Host) -> Request,
+    ) {
         for (host, session) in self.facts.iter().zip(&self.sessions) {
             if selected(host) {
                 session.request(&request(host));
             }
         }
-        self.collect(selected, keep);
     }
 
-    fn collect<T: DeserializeOwned>(
+    pub(super) fn collect<T: DeserializeOwned>(
         &mut self,
         answers: &dyn Fn(&Host) -> bool,
         keep: &mut dyn FnMut(&mut Host, T),

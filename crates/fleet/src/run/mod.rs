@@ -2,6 +2,7 @@
 //!
 //! `up` has the phases of a deploy. Before any change, `preflight` gathers the facts: `files` sends the checkout, and `comparison`
 //! names what that leaves out. `moves` copies data and rolls a move back, and `down` removes a project.
+//! A `meter` shows the progress of an upload or a copy.
 //!
 //! `verify` compares the hosts with what they should run. An `interruption` closes their input, which they take for Ctrl-C.
 
@@ -10,6 +11,8 @@ pub mod down;
 mod files;
 pub mod hosts;
 pub mod interruption;
+pub mod logs;
+mod meter;
 mod moves;
 mod preflight;
 #[cfg(test)]

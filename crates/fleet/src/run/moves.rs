@@ -1,10 +1,13 @@
 //! The requests of a move: the questions about storage, the copy, and the rollback.
 
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use problem::{Error, Problem};
 
-use super::hosts::Hosts;
+use super::{
+    hosts::{Hosts, Reporter},
+    meter::Meter,
+};
 use crate::{
     messages::{Digest, Extent, Request, Revision},
     plan::{
@@ -13,11 +16,8 @@ use crate::{
         moves::{Location, Storage, Transfer, size},
         rollback::FailedRun,
     },
-    transport::{Session, frames::stream, ssh::Printer},
+    transport::{Session, frames::stream},
 };
-
-/// Time between two lines about a copy.
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Storage for Vec<Session> {
     fn measure(&mut self, Location { host, mount }: Location<'_>) -> Result<Extent, Error> {
@@ -61,13 +61,15 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
         from.ask::<()>(&Request::Stop(planned.services.clone()))?;
         done("stop for the move");
         for transfer in &planned.transfers {
-            copy(from, to, transfer, hosts.reporter.line)?;
+            copy(from, to, transfer, hosts.reporter)?;
             done(&describe_copy(transfer, to));
         }
         from.ask::<()>(&Request::MoveHome(home.clone()))?;
-        done(&format!(
-            "make {home} its home; the old data stays on {old_host}"
-        ));
+        done(&format!("make {home} its home"));
+        hosts.reporter.note(
+            &old_host,
+            &format!("{services}: the old data stays on {old_host}"),
+        );
         Ok(())
     };
     // Either may be in the middle of a stream. At its end, the old host starts the service again.
@@ -81,7 +83,7 @@ pub(super) fn copy_input(hosts: &mut Hosts, planned: &InputCopy) -> Result<(), E
         .get_disjoint_mut([planned.from, planned.to])
         .expect("a copy has two hosts");
     let (transfer, began) = (&planned.transfer, Instant::now());
-    let outcome = copy(from, to, transfer, hosts.reporter.line);
+    let outcome = copy(from, to, transfer, hosts.reporter);
     // Either host may be in the middle of a stream.
     outcome.inspect_err(|_| [&from, &to].iter().for_each(|session| session.close()))?;
     let action = format!(
@@ -106,31 +108,21 @@ fn copy(
     from: &mut Session,
     to: &mut Session,
     transfer: &Transfer,
-    print: Printer,
+    reporter: Reporter,
 ) -> Result<(), Error> {
     let (source, total) = (&transfer.source, transfer.bytes);
     from.request(&Request::Send(source.clone()));
     to.request(&Request::Receive(transfer.target.clone()));
-    let (name, old_host) = (&source.source, from.destination.clone());
-    let progress = |text: &str| print(&old_host, &format!("… {name}: {text}"));
-    progress(&format!("copying {} to {}", size(total), to.destination));
-    let (mut copied, began, mut reported) = (0, Instant::now(), Instant::now());
+    let name = &source.source;
+    let mut meter = Meter::new(reporter, &from.destination, name, total);
+    meter.say(&format!("copying {} to {}", size(total), to.destination));
     let mut next = || {
-        if reported.elapsed() >= PROGRESS_INTERVAL {
-            // The archive can be larger than the files on disk.
-            let total = copied.max(total).max(1);
-            let rate = size(copied / began.elapsed().as_secs());
-            let (percent, copied, total) = (copied * 100 / total, size(copied), size(total));
-            progress(&format!(
-                "{copied} of {total} copied ({percent}%, {rate}/s)"
-            ));
-            reported = Instant::now();
-        }
-        from.chunk().inspect(|chunk| copied += chunk.len() as u64)
+        from.chunk()
+            .inspect(|chunk| meter.add(chunk.len(), "copied"))
     };
     stream(&mut next, &mut |frame| to.send(frame))?;
-    if began.elapsed() >= PROGRESS_INTERVAL {
-        progress("verifying the copy");
+    if meter.has_reported() {
+        meter.say("verifying the copy");
     }
     if from.answer::<String>()? != to.answer::<String>()? {
         let what = format!("the copy of {name} differs from the original");

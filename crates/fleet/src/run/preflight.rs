@@ -88,7 +88,8 @@ pub(super) fn all(
     request_reports(hosts, options, Revision::default());
     let versions = compare_versions(hosts, checkout, &manifest, options);
     let (facts, problems) = (&hosts.facts, &mut hosts.problems);
-    problems.extend(placement::check_names(facts, settings, options));
+    let wrong_names = placement::check_names(facts, settings, options);
+    problems.extend_from_slice(&wrong_names);
     problems.extend(placement::compare_files(facts));
     problems.extend(files::incomplete_submodules(facts, checkout, &manifest)?);
     problems.extend(versions.mismatch.clone());
@@ -119,6 +120,10 @@ pub(super) fn all(
         options,
     };
     let failed_checks = comparison.run(hosts);
+    if !wrong_names.is_empty() {
+        // The checks of data would blame a placement that the user did not mean.
+        hosts.conclude(UNCHANGED)?;
+    }
     let transfers = check_data(hosts, project, options, failed_checks, UNCHANGED)?;
     files::announce(hosts, checkout, &manifest);
     Ok(Checked {

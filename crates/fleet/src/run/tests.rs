@@ -68,6 +68,7 @@ impl Scenario {
     ) -> (World, Result<(), Error>) {
         let world = Arc::new(Mutex::new(world.begin_run(self.version, fault)));
         let reporter = Reporter {
+            is_live: false,
             line: |_, _| {},
             problems: |all| {
                 NAMED.with_borrow_mut(|named| named.extend(all.iter().map(|one| &*one.part)));

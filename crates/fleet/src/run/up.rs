@@ -1,7 +1,10 @@
 //! `sidecar up` in its three phases: [`prepare`], [`join`] and [`run`].
 
+use std::collections::BTreeSet;
+
 use compose::{
     options::{Stage, StageKind},
+    output::StopFirst,
     rules::verification::Scope,
 };
 use documents::deploys::ProjectRevision;
@@ -14,7 +17,7 @@ use super::{
     verify,
 };
 use crate::{
-    messages::{Request, Revision},
+    messages::{Request, Revision, Work},
     plan::{
         Joining, RunStep, UpOptions,
         already_failing::AlreadyFailing,
@@ -70,6 +73,7 @@ pub fn prepare(
             .extend(refusals.map(|check| check.into_problem(&options.deploy)));
     }
     hosts.conclude("no container was changed")?;
+    show_notes(hosts);
     let steps = transfers.schedule(&hosts.facts, options);
     let revision = ProjectRevision {
         commit: options.commit.clone(),
@@ -81,6 +85,26 @@ pub fn prepare(
         steps,
         versions,
     })
+}
+
+/// Says each routine fact once, for all hosts to which it applies.
+fn show_notes(hosts: &Hosts) {
+    let show = |text: &str, applies: &dyn Fn(&Work) -> bool| {
+        let concerned = hosts.facts.iter().filter(|host| applies(&host.work));
+        hosts.reporter.note(
+            &Vec::from_iter(concerned.map(|host| &*host.destination)).join(", "),
+            text,
+        );
+    };
+    let works = || hosts.facts.iter().map(|host| &host.work);
+    for note in BTreeSet::from_iter(works().flat_map(|work| &work.notes)) {
+        show(note, &|work| work.notes.contains(note));
+    }
+    for (reason, text) in StopFirst::summaries(works().flat_map(|work| &work.stops)) {
+        show(&text, &|work| {
+            work.stops.iter().any(|stop| stop.reason == reason)
+        });
+    }
 }
 
 /// Joins the hosts to one cluster. The steps may change with what the new members learn.

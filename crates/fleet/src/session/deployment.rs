@@ -1,6 +1,7 @@
 //! The files of a release on this host, and the runs of `deploy` with them.
 
 use std::{
+    collections::BTreeSet,
     env,
     fs::File,
     io,
@@ -17,14 +18,17 @@ use compose::{
         scratch::VIEW,
     },
     options::StageKind,
+    programs::Answers,
 };
 use documents::deploys::{DeployEvent, DeployGoal, ProjectRevision};
 use problem::Error;
+use serde::{Deserialize, Serialize};
 
 use super::{
     description::PROJECTS,
     history,
     machine::{Machine, Member},
+    observation::Observation,
     preflight::Prepared,
 };
 use crate::{
@@ -34,6 +38,15 @@ use crate::{
     },
     transport::{Frame, Inbox},
 };
+
+/// The input of the child process that checks or runs a stage. A stage that succeeds returns the answers.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct PartRequest {
+    pub request: StageRequest,
+    pub answers: Answers,
+    /// See [`Opening::has_terminal`].
+    pub has_terminal: bool,
+}
 
 pub(super) struct Deployment {
     /// The process of the check, which goes on with the build.
@@ -46,6 +59,13 @@ pub(super) struct Deployment {
     /// From the check.
     services: Vec<Service>,
     is_override_outdated: bool,
+    pub(super) answers: Answers,
+    /// See [`Stage::outdated`](compose::options::Stage::outdated).
+    outdated: Option<BTreeSet<String>>,
+    /// The state of the host and the cluster just before the check.
+    observation: Option<Observation>,
+    /// Whether the check has found nothing to do on this host, and nothing has been done since.
+    is_settled: bool,
     /// From the build until the deploy begins.
     goal: Option<DeployGoal>,
     /// Whether the agent has recorded that goal.
@@ -96,6 +116,10 @@ impl Deployment {
             upload,
             services: Vec::new(),
             is_override_outdated: false,
+            answers: Answers::default(),
+            outdated: None,
+            observation: None,
+            is_settled: false,
             goal: None,
             is_tracked: false,
             is_history_requested: false,
@@ -104,17 +128,22 @@ impl Deployment {
         })
     }
 
-    pub(super) fn check(
+    pub(super) async fn check(
         &mut self,
-        request: &StageRequest,
+        machine: &Machine<impl Member>,
+        request: StageRequest,
         host: &Description,
         inbox: &Inbox,
     ) -> Result<HostReport, Error> {
+        self.is_settled = false;
+        self.observation = Observation::take(machine).await;
+        self.upload.commit.clone_from(&request.commit);
+        let question = self.part_request(machine, request);
         let child = self
             .check
             .insert(start(&self.view, Some(&self.upload.scratch.path))?);
         inbox.supervise(child);
-        let mut report: HostReport = ask(child, &Frame::of(request))?
+        let mut report: HostReport = ask(child, &question)?
             .message()
             .map_err(|error| self.without_scratch(error))?;
         let chosen: Vec<_> = report
@@ -128,7 +157,6 @@ impl Deployment {
         if self.services.is_empty() {
             report.conflicts = self.upload.judge(&report.mounts, &chosen, &running);
         }
-        self.upload.commit.clone_from(&request.commit);
         report.deletions = self.upload.deletions().collect();
         report.dropped_includes = self.upload.dropped_includes();
         report
@@ -163,13 +191,27 @@ impl Deployment {
             work,
             goal,
             secrets,
+            answers,
+            outdated,
+            is_settled,
         } = answer?
             .message()
             .map_err(|error| self.without_scratch(error))?;
         self.is_override_outdated = work.is_override_outdated;
         self.goal = Some(goal);
         self.secrets = secrets;
+        self.answers = answers;
+        self.outdated = Some(outdated);
+        self.is_settled = is_settled;
         Ok(work)
+    }
+
+    fn part_request(&self, machine: &Machine<impl Member>, request: StageRequest) -> Frame {
+        Frame::of(&PartRequest {
+            request,
+            answers: self.answers.clone(),
+            has_terminal: machine.opening.has_terminal,
+        })
     }
 
     pub(super) async fn image_history(
@@ -259,14 +301,29 @@ impl Deployment {
         inbox: &Inbox,
     ) -> Result<(), Error> {
         self.begin_unasked(machine, &request).await;
-        request.stage.is_tracked = self.is_tracked;
         let directory = self.install()?;
+        if request.stage.kind == StageKind::Remove && self.is_still_settled(machine).await {
+            return Ok(());
+        }
+        self.is_settled = false;
         self.is_override_outdated = false;
+        let outdated = self.outdated.take();
+        request.stage.outdated.clone_from(&outdated);
+        request.stage.is_tracked = self.is_tracked;
         let mut child = start(&directory.root, None)?;
         inbox.supervise(&child);
-        let answer = ask(&mut child, &Frame::of(&request));
+        let answer = ask(&mut child, &self.part_request(machine, request));
         inbox.wait(child)?;
-        answer?.message()
+        self.answers = answer?.message()?;
+        self.outdated = outdated;
+        Ok(())
+    }
+
+    /// Whether the last stage would neither remove a service nor update a stand-in or the override file.
+    async fn is_still_settled(&self, machine: &Machine<impl Member>) -> bool {
+        self.is_settled
+            && self.observation.is_some()
+            && self.observation == Observation::take(machine).await
     }
 
     pub(super) async fn finish(
@@ -284,7 +341,7 @@ impl Deployment {
         }
         self.install()?.follow(Event::Success, None)?;
         if !self.is_history_requested {
-            history::record_unasked(&self.upload)?;
+            history::record_unasked(&self.upload, &self.answers)?;
         }
         let (agent, project) = (&machine.agent, &machine.opening.project);
         if self.is_tracked {

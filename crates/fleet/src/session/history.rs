@@ -2,7 +2,10 @@
 
 use std::io;
 
-use compose::files::{Directory, Upload, history::PastDeploy};
+use compose::{
+    files::{Directory, Upload, history::PastDeploy},
+    programs::Answers,
+};
 
 use super::machine::{Machine, Member};
 use crate::messages::ImageHistory;
@@ -45,6 +48,7 @@ pub(super) async fn of_images(
 /// Also stores the variables of a run that had nothing to do on this host, so that all hosts agree.
 pub(super) fn record_success(
     upload: &Upload,
+    answers: &Answers,
     deploy: PastDeploy,
     is_complete: bool,
 ) -> io::Result<()> {
@@ -61,6 +65,7 @@ pub(super) fn record_success(
             .clone_from(&upload.directory.record.history.commits);
     }
     upload.store_variables(&mut directory.record);
+    directory.record.compose_answers = answers.to_stored();
     directory.record.history.add(deploy);
     if is_complete {
         directory.record.history.forget_unlisted();
@@ -69,12 +74,12 @@ pub(super) fn record_success(
 }
 
 /// Records the deploy of a laptop before version 0.8.0, which names no image variables.
-pub(super) fn record_unasked(upload: &Upload) -> io::Result<()> {
+pub(super) fn record_unasked(upload: &Upload, answers: &Answers) -> io::Result<()> {
     let last = upload.directory.record.history.deploys.last();
     let deploy = PastDeploy {
         number: last.map_or(0, |last| last.number + 1),
         commit: upload.commit.clone(),
         ..PastDeploy::default()
     };
-    record_success(upload, deploy, true)
+    record_success(upload, answers, deploy, true)
 }

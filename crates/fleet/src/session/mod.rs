@@ -15,7 +15,9 @@ mod digest;
 mod down;
 mod history;
 mod inputs;
+mod logs;
 pub mod machine;
+mod observation;
 pub mod preflight;
 mod preview;
 mod privileges;
@@ -36,11 +38,13 @@ use documents::deploys::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
 
+pub use self::deployment::PartRequest;
 use self::{
     data::Received,
     departure::Departures,
     deployment::Deployment,
     down::Down,
+    logs::Followers,
     machine::{Machine, Member},
     storage::Probe,
 };
@@ -61,6 +65,7 @@ struct State {
     received: Vec<Received>,
     probe: Option<Probe>,
     down: Option<Down>,
+    followers: Option<Followers>,
     lock: Option<UnixDatagram>,
 }
 
@@ -137,7 +142,9 @@ impl State {
                 description::check_root(opening, host, &manifest, docker).await?;
                 self.deployment = Some(Deployment::receive(opening, host, manifest, inbox)?);
             }
-            Request::Check(request) => return framed(deployment?.check(&request, host, inbox)),
+            Request::Check(request) => {
+                return framed(deployment?.check(machine, request, host, inbox).await);
+            }
             Request::Identify(paths) => return Ok(Frame::of(&deployment?.identify(&paths))),
             Request::Prepare => return framed(deployment?.prepare(inbox)),
             Request::RequireRoot => privileges::require_sudo("to join the hosts into a cluster")?,
@@ -174,7 +181,12 @@ impl State {
             } => {
                 let deployment = deployment?;
                 deployment.note_success(machine, covers_all_hosts).await;
-                history::record_success(&deployment.upload, deploy, is_complete)?;
+                history::record_success(
+                    &deployment.upload,
+                    &deployment.answers,
+                    deploy,
+                    is_complete,
+                )?;
             }
             Request::Stop(services) => departures.stop(machine, deployment?, &services).await?,
             Request::Send(mount) => return framed(storage::send(&path_of(&mount).await?, inbox)),
@@ -212,6 +224,13 @@ impl State {
             }
             Request::FinishTeardown => down?.finish(machine).await?,
             Request::Logs(flags, names) => programs::logs(project, &flags, &names, inbox).await?,
+            Request::FollowLogs(selection) => {
+                let followers = match &mut self.followers {
+                    Some(followers) => followers,
+                    none => none.insert(Followers::start(docker, project, selection).await?),
+                };
+                return framed(followers.update(docker).await);
+            }
         }
         Ok(Frame::of(&()))
     }

@@ -1,6 +1,6 @@
 //! The preflight checks and the build on a host, in a child process of the session that runs in the scratch directory.
 
-use std::{io, path::Path};
+use std::{collections::BTreeSet, fs, io, path::Path};
 
 use compose::{
     console::Console,
@@ -12,6 +12,7 @@ use compose::{
     notes,
     override_file::renewal::renew_stand_ins,
     preparation::{Cluster, Facts, Source},
+    programs::Answers,
 };
 use documents::deploys::DeployGoal;
 use problem::{Error, Exit};
@@ -31,6 +32,11 @@ pub(super) struct Prepared {
     pub(super) goal: DeployGoal,
     /// The values to hide in logs.
     pub(super) secrets: Vec<String>,
+    pub(super) answers: Answers,
+    /// The IDs of the containers that are to be replaced.
+    pub(super) outdated: BTreeSet<String>,
+    /// Whether the containers, the override file and the stored placement are already as the last stage would leave them.
+    pub(super) is_settled: bool,
 }
 
 /// Answers with a report. If the session goes on, it provides the images, and answers with the work.
@@ -59,6 +65,7 @@ pub async fn run(
     let found = source.files.of_user.iter().chain(&source.files.variables);
     let found_files = found.map(|path| path.display().to_string()).collect();
     let unset_variables = source.project.unset_variables.clone();
+    let override_text = fs::read_to_string(&source.target.path).unwrap_or_default();
     let mut mounts = preview::substitute(scratch, &directory, &mut source)?;
     let facts = Facts::gather(source, invocation, agent, console).await?;
     facts.require_locks()?;
@@ -69,6 +76,8 @@ pub async fn run(
     }
     let mut report = report::of_plan(&plan);
     report.inputs = inspector.inputs().await;
+    // A stage would record these.
+    let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
     failed_checks.extend(doubts(&plan));
@@ -130,14 +139,22 @@ pub async fn run(
     work.images = containers::moving_images(&facts.source.docker, &plan).await;
     work.data_variables = containers::data_variables(&facts.source.docker, &plan).await;
     work.warnings = notes::deploy_warnings(&release, &changes);
-    plan.recreated.retain(|name, _| is_named(name));
-    work.warnings.extend(notes::for_up(&plan));
+    work.stops = release.stops(&steps);
+    work.stops.retain(|stop| is_named(&stop.service));
+    let has_work = !steps.is_empty() || work.has_more || has_overrides || changes.has_leftovers();
     let secrets = logs::secrets(plan.project);
-    answer(&Frame::of(&Prepared {
+    let notes = notes::for_up(&plan, is_named);
+    work.warnings.extend(notes.warnings);
+    work.notes = notes.routine;
+    let prepared = Prepared {
         work,
         goal,
         secrets,
-    }))?;
+        answers: invocation.answers.borrow().clone(),
+        outdated: changes.outdated,
+        is_settled: !has_work && facts.is_committed(plan, &override_text),
+    };
+    answer(&Frame::of(&prepared))?;
     Ok(Exit::Ok)
 }
 

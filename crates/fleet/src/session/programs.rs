@@ -3,6 +3,7 @@
 use std::{
     io,
     process::{Command, Stdio},
+    rc::Rc,
 };
 
 use compose::{console::Console, files::Environment, programs::Compose};
@@ -38,7 +39,7 @@ pub(super) async fn logs(
         return Ok(());
     }
     std::env::set_current_dir("/")?;
-    let (compose, _) = Compose::find(Some(project), &[], &Environment::default()).await?;
+    let compose = Compose::find(Some(project), &[], &Environment::default(), Rc::default()).await?;
     let args = compose.with(&[]).args;
     let mut command = Command::new(&args[0]);
     command

@@ -11,7 +11,10 @@ use compose::{
     rules::teardown::{Declarations, Reason, Verdict, VolumeFacts, judge},
 };
 use discovery::{
-    docker::{compose::PROJECT, project::DATA},
+    docker::{
+        compose::{ONE_OFF, PROJECT},
+        project::DATA,
+    },
     parse_switch,
 };
 use docker::{Description, DockerClient, Filter};
@@ -20,8 +23,6 @@ use problem::{Error, Problem, shell_word};
 use super::{containers, report};
 use crate::messages::{DataMount, Teardown};
 
-/// Compose sets this on each container. The project's label alone may be inherited from an image that Compose has built.
-const ONE_OFF: &str = "com.docker.compose.oneoff";
 /// An HTTP status.
 const CONFLICT: u16 = 409;
 
@@ -56,6 +57,7 @@ impl Removal {
         project: Project,
         volumes: Volumes<'_>,
     ) -> Result<Self, Error> {
+        // The project's label alone may be inherited from an image that Compose has built.
         let described = describe_all(
             docker,
             &[Filter::Label(&project_label(name)), Filter::Label(ONE_OFF)],

@@ -20,6 +20,7 @@ use rustix::{
 
 use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},
+    lines::{LINE_BYTES_MAX, next_line},
     login_error,
     session::{Connection, Input, Session},
     ssh_config::SshConfig,
@@ -27,8 +28,7 @@ use super::{
 use crate::messages::{Opening, Revision};
 
 const SHELL: &str = "/bin/sh";
-/// Longer lines are divided.
-const LINE_BYTES_MAX: u64 = 64 << 10;
+
 /// Number of lines that a login may print.
 const LOGIN_LINES_MAX: usize = 1000;
 /// The wait for the last lines of a host. A `ControlPersist` or a `ProxyCommand` may keep the pipe open.
@@ -302,12 +302,4 @@ impl Drop for Ssh {
 
 fn write(input: &Mutex<Option<ChildStdin>>, frame: &Frame) -> io::Result<()> {
     frame.write(lock(input).as_mut().ok_or(io::ErrorKind::BrokenPipe)?)
-}
-
-fn next_line(pipe: &mut dyn BufRead) -> Option<String> {
-    let mut line = Vec::new();
-    pipe.take(LINE_BYTES_MAX)
-        .read_until(b'\n', &mut line)
-        .ok()?;
-    (!line.is_empty()).then(|| String::from_utf8_lossy(&line).trim_end().to_owned())
 }

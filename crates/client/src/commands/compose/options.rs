@@ -62,6 +62,7 @@ impl ProjectOptions {
                 profiles: self.profile.clone(),
                 ..options
             },
+            ..Invocation::default()
         }
     }
 }

@@ -18,6 +18,7 @@ use compose::{
     invocation::Invocation,
     notes,
     options::DeployOptions,
+    output::StopFirst,
     preparation::{Facts, Source},
 };
 use fleet::session::machine::Member as _;
@@ -28,7 +29,7 @@ use tokio::time::sleep;
 use super::{progress::Printer, report, signals::Interruption};
 use crate::{
     api_client::{address::Connection, agent::Agent, rollout::LocalAgent},
-    commands::{compose::report as compose_report, home, local_host::CONSOLE},
+    commands::{compose::report as compose_report, home, local_host::CONSOLE, step_log::Outcome},
 };
 
 pub(super) async fn deploy(
@@ -83,6 +84,11 @@ pub(super) async fn deploy(
         let pulled = images::pulled(&engine, &release, options).await;
         progress.lines(&report::plan(&release, &steps, &built, &pulled));
         return Ok(Exit::Ok);
+    }
+    if stage.is_none() {
+        for (_, text) in StopFirst::summaries(&release.stops(&steps)) {
+            progress.note(&text);
+        }
     }
     for change in facts.commit(&plan, draft, connection).await? {
         progress.lines(&home::report(&change, &facts.cluster.instances));
@@ -164,6 +170,7 @@ async fn roll_out(
 ) -> Result<Exit, Error> {
     let (release, docker) = (&rollout.release, &facts.source.docker);
     let outcome = rollout.run(steps).await;
+    progress.finish(Outcome::of(&outcome));
     if !steps.is_empty() {
         // The user's own build may come before the next run.
         CONSOLE.warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);

@@ -85,6 +85,14 @@ pub(super) fn plan(
                 .map(replacement)
                 .collect::<Vec<_>>()
                 .join("\n    and "),
+            Step::Remove { service, kept: 0 }
+                if release
+                    .plan
+                    .containers_of(service)
+                    .all(|container| container.is_stand_in) =>
+            {
+                format!("remove the stand-in {service}")
+            }
             Step::Remove { service, kept: 0 } => format!("remove {service}"),
             Step::Remove { service, kept } => {
                 format!("scale {service} down to {}", counted(kept, "container"))

@@ -8,6 +8,7 @@ use problem::{Error, Exit};
 use tokio::signal::unix::{SignalKind, signal};
 
 use super::progress::Printer;
+use crate::commands::step_log::Outcome;
 
 /// What decides the effect of Ctrl-C or SIGTERM.
 #[derive(Debug, Default)]
@@ -53,6 +54,6 @@ pub(super) async fn interruptible(
         }
         interruption.is_requested.set(true);
     };
-    progress.fail_all();
+    progress.finish(Outcome::of(&outcome));
     outcome
 }

@@ -1,10 +1,13 @@
 //! `deploy` as a session of `sidecar up` runs it. The request and the answers are frames, and the output goes to standard error.
 
-use std::{io, path::PathBuf};
+use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 
 use clap::Args;
 use compose::invocation::{Invocation, Requested};
-use fleet::{messages::compat::StageRequest, session::preflight, transport::Frame};
+use fleet::{
+    session::{PartRequest, preflight},
+    transport::Frame,
+};
 use problem::{Error, Exit};
 
 use super::{
@@ -22,9 +25,14 @@ pub struct StageOptions {
 }
 
 pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, Error> {
-    let request: StageRequest = Frame::read(&mut io::stdin())?.message()?;
+    let PartRequest {
+        request,
+        answers,
+        has_terminal,
+    } = Frame::read(&mut io::stdin())?.message()?;
+    let answers = Rc::new(RefCell::new(answers));
     let mut output = Output::stderr();
-    let progress = Printer::new(&mut output);
+    let progress = Printer::for_up(&mut output, has_terminal);
     let interruption = Interruption {
         is_remote: true,
         ..Interruption::default()
@@ -33,6 +41,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         let mut invocation = Invocation {
             options: request.options()?,
             services: Requested::Stage(request.stage),
+            answers: answers.clone(),
             ..Invocation::default()
         };
         let agent = &Connection::default();
@@ -46,7 +55,9 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         }
     };
     let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
-        Ok(Exit::Ok) => Frame::of(&()),
+        // The preflight checks have written their answers.
+        Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
+        Ok(Exit::Ok) => Frame::of(&*answers.borrow()),
         Ok(exit) => Frame::of_error(
             &Error::msg(
                 "not every host confirmed that it routes to the new containers; run `sidecar \

@@ -7,11 +7,14 @@ use std::{
 
 use clap::Args;
 use fleet::{
-    messages::{Container, Opening, Request},
+    messages::{Container, LogSelection, Opening},
     name,
     plan::Host,
     project::{Checkout, settings::unknown},
-    run::hosts::{self, Hosts},
+    run::{
+        hosts::{self, Hosts},
+        logs,
+    },
     transport::ssh,
 };
 use problem::{Error, Exit, Problem};
@@ -119,21 +122,18 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
     let PsOptions { services, target } = &options.selection;
     let checkout = target.checkout()?;
     let (mut hosts, completeness) = open(&checkout, target, services)?;
-    let mut flags = vec![
-        format!("--follow={}", options.follow),
-        format!("--timestamps={}", options.timestamps),
-    ];
-    flags.extend(options.tail.iter().map(|number| format!("--tail={number}")));
-    flags.extend(options.since.iter().map(|time| format!("--since={time}")));
-    let request = |host: &Host| {
-        let mut names: Vec<_> = host
-            .containers(&checkout.references.name)
-            .map(|container| container.service.clone())
-            .collect();
-        names.retain(|name| services.is_empty() || services.contains(name));
-        Request::Logs(flags.clone(), names)
+    let selection = LogSelection {
+        services: services.clone(),
+        tail: options.tail.clone(),
+        since: options.since.clone(),
+        timestamps: options.timestamps,
     };
-    hosts.ask_all(&request, &mut |_, ()| {});
+    let read = if options.follow {
+        logs::follow
+    } else {
+        logs::show
+    };
+    read(&mut hosts, &checkout.references.name, &selection);
     hosts.close();
     hosts
         .conclude(INCOMPLETE)

@@ -15,7 +15,10 @@ use host::text::{counted, some_of};
 use problem::{Error, Exit};
 
 use super::{options::Target, report};
-use crate::terminal::{Output, table::Table};
+use crate::{
+    commands::step_log,
+    terminal::{Output, table::Table},
+};
 
 /// Command line options.
 #[derive(Debug, Args)]
@@ -43,7 +46,7 @@ pub(in crate::commands) fn run(options: &Options, output: &mut Output) -> Result
     };
     let mut hosts = options
         .target
-        .connect(&checkout, &opening, report::print_progress)?;
+        .connect(&checkout, &opening, step_log::print)?;
     let steps = down::plan(&mut hosts, &checkout, options.volumes)?;
     if options.dry_run {
         output.table(&report::numbered(

@@ -15,6 +15,7 @@ use fleet::run::{hosts, up, verify};
 use problem::{Error, Exit};
 
 pub(super) use self::options::Options;
+use super::step_log::{self, Outcome};
 use crate::terminal::Output;
 
 pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
@@ -31,13 +32,14 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     let opening = fleet::messages::Opening {
         writes_files: true,
         needs_root: options.deploy.move_data,
+        has_terminal: output.can_redraw(),
         ..hosts::opening(&checkout)
     };
-    let mut hosts = args
-        .target
-        .connect(&checkout, &opening, report::print_progress)?;
+    let log = step_log::open();
+    let mut hosts = args.target.connect(&checkout, &opening, step_log::print)?;
     let mut schedule = up::prepare(&mut hosts, &checkout, options)?;
     if options.deploy.dry_run {
+        log.close(Outcome::Success);
         output.table(&report::plan(
             &hosts.facts,
             &schedule,
@@ -54,11 +56,10 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     if outcome.is_err() && interruption.is_requested() {
         // The interruption has ended the sessions, and the summary needs new ones.
         hosts.close();
-        hosts = args.target.connect(
-            &checkout,
-            &hosts::opening(&checkout),
-            report::print_progress,
-        )?;
+        log.close(Outcome::Failure);
+        hosts = args
+            .target
+            .connect(&checkout, &hosts::opening(&checkout), step_log::print)?;
     } else {
         hosts.describe();
     }
@@ -66,6 +67,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
         verify::explain(&mut hosts, error);
     }
     hosts.close();
+    log.close(Outcome::of(&outcome));
     // The exit code is that of the deploy, also if the reader of the output has gone.
     if let Err(error) = outcome {
         let _ = output.table(&report::revisions(&hosts.facts, project));

@@ -78,6 +78,7 @@ impl Target {
         let reporter = Reporter {
             line,
             problems: print_problems,
+            is_live: opening.has_terminal,
         };
         Hosts::open(checkout, &self.skip, reporter, |hosts| {
             ssh::open_all(hosts, opening, line)

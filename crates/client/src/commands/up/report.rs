@@ -10,20 +10,9 @@ use fleet::{
 use host::text::counted;
 use problem::Problem;
 
-use crate::terminal::{
-    Output, finding,
-    table::Table,
-    text::{printable_log, printable_message},
-};
+use crate::terminal::{finding, table::Table, text::printable_message};
 
 const COLUMNS: [&str; 6] = ["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS", "REVISION"];
-
-/// Errors are ignored. A release must not stop halfway because its reader has gone.
-pub(super) fn print_progress(host: &str, line: &str) {
-    if !line.is_empty() {
-        let _ = Output::stdout().write(&format!("{host}  {}\n", printable_log(line)));
-    }
-}
 
 /// Prints warnings first, and a problem of several hosts once.
 pub(super) fn print_problems(problems: &[Problem]) {
@@ -134,6 +123,15 @@ fn actions(hosts: &[Host], step: &RunStep) -> Vec<(usize, String)> {
             stage.subjects.clone()
         };
         let Some(first) = subjects.first() else {
+            if stage.kind == StageKind::Start {
+                actions.push((
+                    *index,
+                    format!(
+                        "start the stand-ins that {} needs",
+                        stage.arriving.join(", ")
+                    ),
+                ));
+            }
             continue;
         };
         let verb = match (stage.kind, host.action(first)) {

@@ -21,6 +21,14 @@ use crate::{
     project::LocalContainer,
 };
 
+/// What has become of the temporary addresses in a network.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Addresses {
+    /// All of them lead to the service.
+    Kept,
+    Lost,
+}
+
 impl<E: Engine, A: Agent> Task<'_, E, A> {
     /// Runs the replacement of a service by way of temporary containers. Placeholders must occupy the lower addresses meanwhile.
     pub(super) async fn forwarding_addresses(
@@ -42,7 +50,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut misled = BTreeSet::new();
         for network in self.shared_networks(name) {
             let forwarded = self.forward(&network, &serving).await;
-            if forwarded != Ok(true) {
+            if forwarded != Ok(Addresses::Kept) {
                 misled.extend(network.neighbours);
             }
             self.tolerate(forwarded.map(drop));
@@ -75,27 +83,26 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.changes().networks_of(name).cloned().collect()
     }
 
-    /// Returns whether all temporary addresses in a network lead to the service.
     async fn forward(
         &self,
         network: &SharedNetwork,
         serving: &[LocalContainer],
-    ) -> Result<bool, Error> {
+    ) -> Result<Addresses, Error> {
         let mut targets = Vec::from_iter(serving.iter().flat_map(|one| one.addresses.clone()));
         targets.retain(|address| network.contains(address));
         let mut vacant = network.temporary_addresses.clone();
         vacant.retain(|address| !targets.contains(address));
         if vacant.is_empty() {
-            return Ok(true);
+            return Ok(Addresses::Kept);
         }
         let service = &network.service;
         let ports = self.forwarded_ports(serving);
         let Some(bridge) = &network.bridge else {
-            return Ok(false);
+            return Ok(Addresses::Lost);
         };
         let needed = vacant.iter().filter(|address| address.is_ipv4()).count();
         if targets.is_empty() || ports.is_empty() || needed > network.forwarders_max {
-            return Ok(false);
+            return Ok(Addresses::Lost);
         }
         for other in &mut self.changes_mut().shared_networks {
             if other.bridge == network.bridge {
@@ -116,13 +123,22 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             if !started.addresses.contains(&address) {
                 // Another container has taken or freed an address meanwhile.
                 self.end(Ending::Failed);
-                return self.engine.remove(&started.id).await.map(|()| false);
+                return self
+                    .engine
+                    .remove(&started.id)
+                    .await
+                    .map(|()| Addresses::Lost);
             }
             vacant.retain(|address: &IpAddr| !started.addresses.contains(address));
         }
         self.end(Ending::Done);
         let mut declared = self.release.plan.project.ports(service).into_iter();
-        Ok(declared.all(|(protocol, _)| protocol == Protocol::Tcp))
+        let has_udp = declared.any(|(protocol, _)| protocol != Protocol::Tcp);
+        Ok(if has_udp {
+            Addresses::Lost
+        } else {
+            Addresses::Kept
+        })
     }
 
     /// A server may open a declared port only later.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use discovery::describe_exit;
+use discovery::{describe_exit, describe_run};
 use docker::{ContainerState, HealthState};
 use documents::deploys::ExitVerdict;
 use host::text::{counted, values::print_duration};
@@ -14,7 +14,7 @@ use crate::{
     deploy::{
         effects::{Agent, Check, Ending, Engine},
         logs, ports,
-        release::services_of,
+        release::subject_of,
     },
     project::LocalContainer,
 };
@@ -23,6 +23,11 @@ use crate::{
 const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a dependency on another host, which may be pulling its images.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// A `healthcheck` interval from which on the wait for the first check is worth a note.
+const SLOW_INTERVAL: Duration = Duration::from_secs(10);
+/// Time by which a `start_period` has led to a first check, since `start_interval` is 5 s by default.
+const FIRST_CHECK_DUE: Duration = Duration::from_secs(6);
 
 /// The symptoms that a container may have before it is healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,7 +54,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         containers: &[LocalContainer],
         patience: Patience,
     ) -> Result<(), Error> {
-        let subject = services_of(containers);
+        let subject = subject_of(containers);
         self.begin(&subject, "wait until healthy");
         let deadline = self.deadline();
         loop {
@@ -96,9 +101,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         patience: Patience,
         mut deadline: Instant,
     ) -> Result<Vec<LocalContainer>, Error> {
-        let mut known = containers.to_vec();
+        let (mut known, began) = (containers.to_vec(), Instant::now());
         let healthy = async || {
             let present = self.refresh(&known).await?;
+            present
+                .iter()
+                .for_each(|container| self.explain_slow_check(container, began));
             let Some((container, symptom)) = self.worst(&known, &present, patience).await else {
                 return Ok(Some(present));
             };
@@ -119,6 +127,20 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Ok(None)
         };
         self.wait_until(POLL_INTERVAL, healthy).await
+    }
+
+    /// Says once why a container that may be ready is still awaited.
+    fn explain_slow_check(&self, container: &LocalContainer, began: Instant) {
+        let name = &container.service;
+        if let Some(interval) = container
+            .first_check_after
+            .filter(|interval| *interval >= SLOW_INTERVAL)
+            && began.elapsed() >= FIRST_CHECK_DUE
+            && self.changes_mut().slow_checks.insert(name.clone())
+        {
+            self.say(&format!("the deploy waits for the first health check of {name}, which Docker runs after the `interval` of {}; \
+with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its `healthcheck`", print_duration(interval)));
+        }
     }
 
     /// Looks at healthy containers for some time.
@@ -339,8 +361,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     /// Returns whether it has become healthy in time.
     async fn await_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Error> {
+        let began = Instant::now();
         let verdict = async || {
             let container = self.engine.inspect(id).await?;
+            self.explain_slow_check(&container, began);
             if container.health.is_good() {
                 return Ok(Some(true));
             }
@@ -422,10 +446,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if !container.is_up() {
             return Some(stopped);
         }
-        let exit = last_run.exit_code.map_or_else(
-            || "exited".to_owned(),
-            |code| describe_exit(code, last_run.is_out_of_memory),
-        );
+        let exit = describe_run(&last_run);
         Some(format!("the container {exit}, and Docker restarted it"))
     }
 }

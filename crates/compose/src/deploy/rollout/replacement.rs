@@ -9,6 +9,7 @@ use crate::{
         effects::{Agent, Ending, Engine, Existing},
         release::{Replacement, Strategy},
     },
+    output::StopFirst,
     project::LocalContainer,
     rules::verification::Scope,
 };
@@ -26,9 +27,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 attempt.await
             }
         });
-        if let Strategy::StopFirst(reason) = replacement.strategy {
-            self.announce_stop(name, reason);
-        }
+        self.announce_stop(replacement);
         let outcome = if replacement.strategy == Strategy::StartFirst {
             attempt.await
         } else {
@@ -253,12 +252,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(containers)
     }
 
-    fn announce_stop(&self, name: &str, reason: &str) {
-        let mut text = format!("{name} stops before its new container starts, because {reason}");
-        if self.release.service(name).has_fixed_port() && self.release.plan.can_have_ingress(name) {
-            let setting = self.release.plan.advice().ingress_setting();
-            text = format!("{text}; {setting} would keep its published ports open");
+    /// The command has named such services before its first step. Only a stage can find another one.
+    fn announce_stop(&self, replacement: &Replacement<'_>) {
+        let Some(stage) = &self.release.plan.stage else {
+            return;
+        };
+        let stop = self.release.stop_first(replacement);
+        let news = stop.filter(|stop| !stage.announced_stops.contains(&stop.service));
+        for (_, text) in StopFirst::summaries(&news) {
+            self.say(&text);
         }
-        self.warn(&text);
     }
 }

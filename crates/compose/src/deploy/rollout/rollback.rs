@@ -3,7 +3,7 @@
 //! A predecessor stays in the engine until its successor has passed: as a container, or as a snapshot if it has to make room. So
 //! the rollback does not depend on the point of the failure, or on the run that has retired it.
 
-use std::collections::BTreeMap;
+use std::{collections::BTreeMap, slice};
 
 use futures_util::future::join_all;
 use problem::{Error, Exit};
@@ -12,7 +12,7 @@ use super::{health::Patience, task::Task};
 use crate::{
     deploy::{
         effects::{Agent, Ending, Engine},
-        release::{Replacement, Strategy, names_of, services_of},
+        release::{Replacement, Strategy, names_of, subject_of},
         snapshots::Snapshot,
     },
     files::Event,
@@ -94,7 +94,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .rev();
         for batch in services.flat_map(|of_service| of_service.chunks(STOPS_MAX)) {
             let name = &batch[0].service;
-            self.begin(name, &format!("stop {}", names_of(batch)));
+            self.begin(&subject_of(batch), &format!("stop {}", names_of(batch)));
             let service = self.release.project.services.get(name);
             for stopped in join_all(
                 batch
@@ -111,7 +111,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error> {
         let name = &container.name;
-        self.begin(&container.service, &format!("snapshot {name}"));
+        self.begin(
+            &subject_of(slice::from_ref(container)),
+            &format!("snapshot {name}"),
+        );
         let snapshot = self.engine.save(container).await.map_err(|error| {
             error.fix(format!(
                 "to deploy without the option to roll back, first run `docker stop {name}` on {}",
@@ -321,7 +324,10 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             snapshot,
         } in stopped
         {
-            self.begin(&container.service, &format!("restore {}", container.name));
+            self.begin(
+                &subject_of(slice::from_ref(container)),
+                &format!("restore {}", container.name),
+            );
             let id = match snapshot {
                 Some(snapshot) => self.engine.create(snapshot, &mut returned).await?,
                 None => container.id.clone(),
@@ -330,7 +336,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.engine.start(&id).await?;
             started.push(self.engine.inspect(&id).await?);
         }
-        self.begin(&services_of(&started), "wait until healthy");
+        self.begin(&subject_of(&started), "wait until healthy");
         Ok(started)
     }
 

@@ -15,7 +15,7 @@ use super::task::{POLL_INTERVAL, Task};
 use crate::{
     deploy::{
         effects::{Agent, Engine, is_away},
-        release::{names_of, services_of},
+        release::{names_of, subject_of},
     },
     project::LocalContainer,
 };
@@ -46,7 +46,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         }
         self.begin(
-            &services_of(&containers),
+            &subject_of(&containers),
             &format!("drain {}", names_of(&containers)),
         );
         let drains = containers
@@ -102,11 +102,17 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ));
         }
         if let Some(count) = commanded.connections.filter(|count| *count > 0) {
-            self.warn(&format!(
+            let text = format!(
                 "{name} still has {} after {}",
                 counted(count, "open connection"),
                 print_duration(idle)
-            ));
+            );
+            // A connection pool keeps idle ones open, which is no loss.
+            if self.has_unanswered_requests(container).await {
+                self.warn(&text);
+            } else {
+                self.say(&text);
+            }
         }
         Ok(())
     }
@@ -210,10 +216,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 && (self.must_pass_check(container) || !self.listens_nowhere(container))
         });
         if !containers.is_empty() {
-            self.begin(
-                &services_of(&containers),
-                "wait until all hosts route to it",
-            );
+            self.begin(&subject_of(&containers), "wait until all hosts route to it");
         }
         let waits = containers
             .iter()

@@ -75,6 +75,11 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         self.rollout.progress.warn(text);
     }
 
+    /// Says a routine fact.
+    pub(super) fn say(&self, text: &str) {
+        self.rollout.progress.note(text);
+    }
+
     /// Shows the failure of an action without which the task can go on.
     pub(super) fn tolerate(&self, outcome: Result<(), Error>) {
         if let Err(error) = outcome {

@@ -10,8 +10,9 @@ use super::task::Task;
 use crate::{
     deploy::{
         effects::{Agent, Calls, Ending, Engine},
-        release::services_of,
+        release::subject_of,
     },
+    output::{NO_REQUESTS, WATCH_CALLS},
     project::LocalContainer,
     rules::verification::{EVIDENCE_TIMEOUT, Evidence, describe_calls, pooled},
 };
@@ -38,7 +39,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         if time.is_zero() {
             return Ok(());
         }
-        self.begin(&services_of(&callable), "watch under calls");
+        self.begin(&subject_of(&callable), WATCH_CALLS);
         let until = Instant::now() + time;
         let peers = self
             .agent
@@ -62,17 +63,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .iter()
             .any(|container| !container.published.is_empty());
         let is_direct = callable.iter().any(|container| container.is_direct);
-        self.end(match (tally.total, &tally.doubt) {
-            (_, Some(doubt)) => Ending::Inconclusive(doubt),
-            (0, _) if is_direct => {
-                Ending::Inconclusive("no requests seen; SidecarDirect bypasses sidecar")
-            }
-            (0, _) if is_published => {
-                Ending::Inconclusive("no requests seen; those to a published port bypass sidecar")
-            }
-            (0, _) => Ending::Inconclusive("no requests seen"),
-            _ => Ending::Done,
+        let doubt = tally.doubt.or_else(|| match tally.total {
+            0 if is_direct => Some(format!("{NO_REQUESTS}; SidecarDirect bypasses sidecar")),
+            0 if is_published => Some(format!(
+                "{NO_REQUESTS}; those to a published port bypass sidecar"
+            )),
+            0 => Some(NO_REQUESTS.to_owned()),
+            _ => None,
         });
+        self.end(doubt.as_deref().map_or(Ending::Done, Ending::Inconclusive));
         Ok(())
     }
 

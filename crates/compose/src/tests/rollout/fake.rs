@@ -619,5 +619,13 @@ impl Progress for Fake<'_> {
         self.output.borrow_mut().extend([text, "\n"]);
     }
 
+    fn note(&self, text: &str) {
+        self.warn(text);
+    }
+
+    fn is_live(&self) -> bool {
+        false
+    }
+
     fn show_log(&self, _: &str, _: &[String]) {}
 }

@@ -1,0 +1,152 @@
+//! One line for each service and host, as a terminal shows a deploy. Pure.
+
+use std::time::{Duration, Instant};
+
+use compose::output::{self, BUILD, PULL, STAND_IN, Sign, StepLine};
+
+use super::Outcome;
+
+/// Maximum number of rows. The steps of further services are printed as in a pipe.
+const ROWS_MAX: usize = 2000;
+
+#[derive(Debug, Default)]
+pub(super) struct Board {
+    /// In the order of their first steps.
+    rows: Vec<Row>,
+    /// By host: what it waits for outside of a step, until its next step.
+    waits: Vec<(String, String)>,
+}
+
+#[derive(Debug)]
+struct Row {
+    host: String,
+    subject: String,
+    /// For the row of a build or a pull, which covers several services.
+    image_action: Option<&'static str>,
+    text: String,
+    /// The number of its finished steps, and their time.
+    steps: usize,
+    time: Duration,
+    /// When the present step began.
+    running_since: Option<Instant>,
+    /// Its first failed step, which the steps of the rollback must not hide.
+    failure: Option<String>,
+}
+
+impl Board {
+    pub(super) fn is_empty(&self) -> bool {
+        self.rows.is_empty() && self.waits.is_empty()
+    }
+
+    pub(super) fn is_full(&self) -> bool {
+        self.rows.len() >= ROWS_MAX
+    }
+
+    pub(super) fn set_wait(&mut self, host: &str, line: &str) {
+        self.waits.retain(|(other, _)| other != host);
+        self.waits.push((host.to_owned(), line.to_owned()));
+    }
+
+    pub(super) fn add(&mut self, host: &str, step: &StepLine<'_>, now: Instant) {
+        self.waits.retain(|(other, _)| other != host);
+        let action = step.text.split(':').next().unwrap_or_default();
+        let image_action = [BUILD, PULL].into_iter().find(|known| *known == action);
+        let subjects = match image_action {
+            Some(_) => vec![step.subject.to_owned()],
+            None => step.services().map(subject_of_row).collect(),
+        };
+        for subject in subjects {
+            self.row(host, subject, image_action).update(step, now);
+        }
+    }
+
+    fn row(&mut self, host: &str, subject: String, image_action: Option<&'static str>) -> &mut Row {
+        let known = self.rows.iter().position(|row| {
+            row.host == host && row.subject == subject && row.image_action == image_action
+        });
+        let position = known.unwrap_or_else(|| {
+            self.rows.push(Row {
+                host: host.to_owned(),
+                subject,
+                image_action,
+                text: String::new(),
+                steps: 0,
+                time: Duration::ZERO,
+                running_since: None,
+                failure: None,
+            });
+            self.rows.len() - 1
+        });
+        &mut self.rows[position]
+    }
+
+    /// Returns at most `height` lines, each with its host. The oldest finished rows make room first.
+    pub(super) fn lines(&self, now: Instant, height: usize) -> Vec<(&str, String)> {
+        let mut surplus = (self.rows.len() + self.waits.len()).saturating_sub(height);
+        let mut lines = Vec::new();
+        for row in &self.rows {
+            if surplus > 0 && row.running_since.is_none() {
+                surplus -= 1;
+            } else {
+                lines.push((&*row.host, row.line(now, None)));
+            }
+        }
+        lines.extend(
+            self.waits
+                .iter()
+                .map(|(host, line)| (&**host, line.clone())),
+        );
+        lines.truncate(height);
+        lines
+    }
+
+    pub(super) fn last_lines(&self, now: Instant, outcome: Outcome) -> Vec<(&str, String)> {
+        self.rows
+            .iter()
+            .map(|row| (&*row.host, row.line(now, Some(outcome))))
+            .collect()
+    }
+}
+
+/// All stand-ins of a host share a row, however many a step has.
+fn subject_of_row(service: &str) -> String {
+    match service.split_once(' ') {
+        Some((_, noun)) if noun.starts_with(STAND_IN) => format!("{STAND_IN}s"),
+        _ => service.to_owned(),
+    }
+}
+
+impl Row {
+    fn update(&mut self, step: &StepLine<'_>, now: Instant) {
+        step.text.clone_into(&mut self.text);
+        if step.sign == Sign::Running {
+            self.running_since = now.checked_sub(step.time).or(Some(now));
+            return;
+        }
+        self.running_since = None;
+        self.steps += 1;
+        self.time = self.time.saturating_add(step.time);
+        if step.sign == Sign::Failed {
+            self.failure.get_or_insert_with(|| self.text.clone());
+        }
+    }
+
+    fn line(&self, now: Instant, outcome: Option<Outcome>) -> String {
+        let (sign, text) = match (outcome, self.running_since, &self.failure) {
+            (None, Some(_), _) => (Sign::Running, &*self.text),
+            // The last of several steps, such as the stop of the old container, is no summary of them.
+            (Some(Outcome::Success), _, _) if self.steps > 1 => (Sign::Done, "done"),
+            (_, _, Some(failure)) => (Sign::Failed, &**failure),
+            (Some(Outcome::Failure), Some(_), None) => (Sign::Failed, &*self.text),
+            _ => (Sign::Done, &*self.text),
+        };
+        let running = self
+            .running_since
+            .map_or(Duration::ZERO, |since| now.duration_since(since));
+        output::step(
+            sign,
+            self.time.saturating_add(running),
+            &format!("{}: {text}", self.subject),
+        )
+    }
+}

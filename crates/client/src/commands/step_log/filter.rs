@@ -1,0 +1,89 @@
+//! Leaves out what a deploy has said before, and gathers the services that saw no requests. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use compose::output::{self, NO_REQUESTS, NOTE, Sign, StepLine, WARNING, WATCH_CALLS};
+
+/// Maximum number of lines and services that are remembered. Later ones are printed as they come.
+const REMEMBERED_MAX: usize = 10_000;
+
+#[derive(Debug, Default)]
+pub(super) struct Filter {
+    /// A warning counts for its host, where the user has to act, and a note for all hosts.
+    said: BTreeSet<(Option<String>, String)>,
+    /// By service.
+    watches: BTreeMap<String, Watch>,
+}
+
+#[derive(Debug)]
+enum Watch {
+    /// It saw requests on at least one host.
+    Called,
+    Idle {
+        reason: String,
+        hosts: BTreeSet<String>,
+    },
+}
+
+impl Filter {
+    /// Returns the line to show, if any.
+    pub(super) fn pass(&mut self, host: &str, line: &str) -> Option<String> {
+        if self.said.len() + self.watches.len() >= REMEMBERED_MAX {
+            return Some(line.to_owned());
+        }
+        if line.starts_with(WARNING) || line.starts_with(NOTE) {
+            let host = line.starts_with(WARNING).then(|| host.to_owned());
+            return self
+                .said
+                .insert((host, line.to_owned()))
+                .then(|| line.to_owned());
+        }
+        let idle = StepLine::parse(line).and_then(|step| self.note_watch(host, &step));
+        Some(idle.unwrap_or_else(|| line.to_owned()))
+    }
+
+    /// For a watch without requests, returns its line without that fact.
+    fn note_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
+        let reason = step
+            .text
+            .strip_prefix(WATCH_CALLS)?
+            .trim_start_matches(": ");
+        let is_idle = step.sign == Sign::Inconclusive && reason.starts_with(NO_REQUESTS);
+        for service in step.services().filter(|_| step.sign != Sign::Running) {
+            let idle = || Watch::Idle {
+                reason: reason.to_owned(),
+                hosts: BTreeSet::new(),
+            };
+            match self.watches.entry(service.to_owned()).or_insert_with(idle) {
+                Watch::Idle { hosts, .. } if is_idle => drop(hosts.insert(host.to_owned())),
+                watch => *watch = Watch::Called,
+            }
+        }
+        is_idle.then(|| {
+            output::step(
+                Sign::Done,
+                step.time,
+                &format!("{}: {WATCH_CALLS}", step.subject),
+            )
+        })
+    }
+
+    /// The notes for the end of the deploy, each with its hosts.
+    pub(super) fn last_lines(&self) -> Vec<(String, String)> {
+        let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
+        for (service, watch) in &self.watches {
+            if let Watch::Idle { reason, hosts } = watch {
+                let (all_hosts, services) = by_reason.entry(reason).or_default();
+                all_hosts.extend(hosts.iter().map(String::as_str));
+                services.push(service);
+            }
+        }
+        let lines = by_reason.into_iter().map(|(reason, (hosts, services))| {
+            (
+                Vec::from_iter(hosts).join(", "),
+                output::note(&format!("{}: {reason}", services.join(", "))),
+            )
+        });
+        lines.collect()
+    }
+}

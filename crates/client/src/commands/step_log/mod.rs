@@ -1,0 +1,206 @@
+//! Shows the [lines of a deploy](compose::output), from this host or from several. A pipe gets a line for each step, and a terminal
+//! a `board`. The `filter` lets nothing be said twice.
+//!
+//! Write errors are ignored. A deploy must not stop halfway because its reader has gone.
+
+mod board;
+mod filter;
+#[cfg(test)]
+mod tests;
+
+use std::{
+    sync::Mutex,
+    thread,
+    time::{Duration, Instant},
+};
+
+use compose::output::{Sign, StepLine, WARNING};
+use host::lock;
+
+use self::{board::Board, filter::Filter};
+use crate::terminal::{
+    live,
+    output::{Colour, Output},
+    text::printable_log,
+    wrap::columns,
+};
+
+const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
+
+/// Each host's lines arrive in a thread of their own.
+static LOG: Mutex<Option<StepLog>> = Mutex::new(None);
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Outcome {
+    Success,
+    Failure,
+}
+
+impl Outcome {
+    pub(super) fn of<T, E>(result: &Result<T, E>) -> Self {
+        if result.is_ok() {
+            Self::Success
+        } else {
+            Self::Failure
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct StepLog {
+    filter: Filter,
+    /// `None` for a pipe.
+    board: Option<Board>,
+}
+
+/// While it exists, lines go through the log. Dropping it ends the log as that of a failure.
+#[derive(Debug)]
+pub(super) struct Open(());
+
+pub(super) fn open() -> Open {
+    let is_live = Output::stdout().can_redraw();
+    *lock(&LOG) = Some(StepLog {
+        board: is_live.then(Board::default),
+        ..StepLog::default()
+    });
+    if is_live {
+        thread::spawn(|| {
+            while redraw() {
+                thread::sleep(REDRAW_INTERVAL);
+            }
+        });
+    }
+    Open(())
+}
+
+impl Open {
+    /// Prints the final state. Later lines are printed as they come.
+    pub(super) fn close(&self, outcome: Outcome) {
+        let mut log = lock(&LOG);
+        live::close();
+        for (host, line) in log
+            .take()
+            .iter()
+            .flat_map(|log| log.last_lines(Instant::now(), outcome))
+        {
+            write(&host, &line);
+        }
+    }
+}
+
+impl Drop for Open {
+    fn drop(&mut self) {
+        self.close(Outcome::Failure);
+    }
+}
+
+/// `host` is empty for a command that runs on its host.
+pub(super) fn print(host: &str, line: &str) {
+    let (mut log, line) = (lock(&LOG), printable_log(line));
+    let line = match &mut *log {
+        Some(log) => log.take(host, &line, Instant::now()),
+        None => Some(line),
+    };
+    if let Some(line) = line.filter(|line| !line.is_empty()) {
+        write(host, &line);
+    }
+}
+
+impl StepLog {
+    /// Returns the line that stays on the screen, if any.
+    fn take(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
+        let line = self.filter.pass(host, line)?;
+        let Some(board) = self.board.as_mut().filter(|board| !board.is_full()) else {
+            return Some(line);
+        };
+        match StepLine::parse(&line) {
+            Some(step) => {
+                board.add(host, &step, now);
+                (step.sign == Sign::Inconclusive).then_some(line)
+            }
+            None if line.starts_with(Sign::Running.as_str()) => {
+                board.set_wait(host, &line);
+                None
+            }
+            None => Some(line),
+        }
+    }
+
+    fn last_lines(&self, now: Instant, outcome: Outcome) -> Vec<(String, String)> {
+        let rows = self
+            .board
+            .iter()
+            .flat_map(|board| board.last_lines(now, outcome));
+        aligned(rows.collect())
+            .into_iter()
+            .chain(self.filter.last_lines())
+            .collect()
+    }
+}
+
+/// Returns whether the log is still open.
+fn redraw() -> bool {
+    let log = lock(&LOG);
+    let Some(board) = log.as_ref().and_then(|log| log.board.as_ref()) else {
+        return false;
+    };
+    // Until the first step, `ssh` may ask for a password.
+    if !board.is_empty() {
+        let output = Output::stdout();
+        let lines = aligned(board.lines(Instant::now(), live::lines_max()))
+            .into_iter()
+            .map(|(host, line)| {
+                let room = output.width.saturating_sub(columns(&prefix(&host)) + 1);
+                prefix(&host) + &painted(&shortened(&line, room), &output)
+            });
+        live::draw(&Vec::from_iter(lines));
+    }
+    true
+}
+
+/// Pads the hosts to one width.
+fn aligned(lines: Vec<(&str, String)>) -> Vec<(String, String)> {
+    let width = lines
+        .iter()
+        .map(|(host, _)| host.chars().count())
+        .max()
+        .unwrap_or_default();
+    lines
+        .into_iter()
+        .map(|(host, line)| (format!("{host:width$}"), line))
+        .collect()
+}
+
+fn shortened(line: &str, width: usize) -> String {
+    let mut short = String::from_iter(line.replace('\t', " ").chars().take(width));
+    while columns(&short) > width {
+        short.pop();
+    }
+    short
+}
+
+fn prefix(host: &str) -> String {
+    if host.is_empty() {
+        String::new()
+    } else {
+        format!("{host}  ")
+    }
+}
+
+fn painted(line: &str, output: &Output) -> String {
+    let colours = [
+        (Sign::Done.as_str(), Colour::Green),
+        (Sign::Failed.as_str(), Colour::Red),
+        (Sign::Inconclusive.as_str(), Colour::Yellow),
+        (WARNING, Colour::Yellow),
+    ];
+    let painted = colours
+        .into_iter()
+        .find_map(|(sign, colour)| Some(output.paint(colour, sign) + line.strip_prefix(sign)?));
+    painted.unwrap_or_else(|| line.to_owned())
+}
+
+fn write(host: &str, line: &str) {
+    let mut output = Output::stdout();
+    let _ = output.lines([&(prefix(host) + &painted(line, &output))]);
+}

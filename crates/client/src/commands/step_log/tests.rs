@@ -1,0 +1,87 @@
+use expect_test::expect;
+
+use super::*;
+
+const DEPLOY: [(&str, &str); 13] = [
+    ("one", "✓   0.8 s  api, web: build"),
+    (
+        "one",
+        "· db stops before its new container starts, because it is stateful",
+    ),
+    (
+        "two",
+        "· db stops before its new container starts, because it is stateful",
+    ),
+    ("one", "✓   1.0 s  api, web, 2 stand-ins: start"),
+    ("one", "! restart proxy"),
+    ("one", "! restart proxy"),
+    ("two", "! restart proxy"),
+    (
+        "one",
+        "?   2.5 s  api, web: watch under calls: no requests seen",
+    ),
+    ("two", "✓   0.5 s  1 stand-in: start"),
+    ("two", "✓   2.5 s  web: watch under calls"),
+    ("two", "✗   3.0 s  worker: wait until healthy"),
+    ("two", "✓   0.5 s  worker: restore shop-worker-1"),
+    ("one", "…   1.0 s  db: wait until healthy: it is paused"),
+];
+
+fn text<H: AsRef<str>>(lines: impl IntoIterator<Item = (H, String)>) -> String {
+    String::from_iter(
+        lines
+            .into_iter()
+            .map(|(host, line)| prefix(host.as_ref()) + &line + "\n"),
+    )
+}
+
+/// Returns the log after the deploy's lines, and what has stayed on the screen.
+fn run(board: Option<Board>, now: Instant) -> (StepLog, String) {
+    let mut log = StepLog {
+        board,
+        ..StepLog::default()
+    };
+    let printed = text(
+        DEPLOY
+            .into_iter()
+            .filter_map(|(host, line)| Some((host, log.take(host, line, now)?))),
+    );
+    (log, printed)
+}
+
+#[test]
+fn pipe_gets_each_step_and_each_fact_once() {
+    let now = Instant::now();
+    let (log, printed) = run(None, now);
+    expect![[""]].assert_eq(&(printed + &text(log.last_lines(now, Outcome::Failure))));
+}
+
+#[test]
+fn terminal_gets_one_line_per_service_and_host() {
+    let now = Instant::now();
+    let (log, printed) = run(Some(Board::default()), now);
+    let later = now + Duration::from_secs(2);
+    let screens = [
+        printed,
+        text(log.board.as_ref().unwrap().lines(later, 23)),
+        text(log.last_lines(later, Outcome::Failure)),
+        text(log.last_lines(later, Outcome::Success)),
+    ];
+    expect![[""]].assert_eq(&screens.join("\n"));
+}
+
+#[test]
+fn low_terminal_keeps_what_is_running() {
+    let now = Instant::now();
+    let (mut log, _) = run(Some(Board::default()), now);
+    assert_eq!(
+        log.take("two", "… files: uploading 3 files (151.0 MB)", now),
+        None
+    );
+    expect![[""]].assert_eq(&text(log.board.unwrap().lines(now, 3)));
+}
+
+#[test]
+fn shortened_line_fits_with_wide_characters() {
+    assert_eq!(shortened("a\t世界", 5), "a 世");
+}

@@ -1,0 +1,64 @@
+//! The lines at the bottom of a terminal that are redrawn. All other output appears above them.
+
+use std::{
+    io::{self, Write as _},
+    sync::Mutex,
+};
+
+use host::lock;
+
+/// Height of a terminal that reports none.
+const DEFAULT_HEIGHT: usize = 24;
+
+/// The number of such lines on the screen; `None` while no command draws any.
+static DRAWN: Mutex<Option<usize>> = Mutex::new(None);
+
+/// The number of lines that can be redrawn. The cursor rests in the line below them.
+pub(crate) fn lines_max() -> usize {
+    let height =
+        rustix::termios::tcgetwinsize(io::stdout()).map_or(0, |size| usize::from(size.ws_row));
+    if height == 0 {
+        DEFAULT_HEIGHT - 1
+    } else {
+        height - 1
+    }
+}
+
+/// Replaces the lines. They must be printable, and narrower than the terminal: one that wraps cannot be erased.
+pub(crate) fn draw(lines: &[String]) {
+    let mut drawn = lock(&DRAWN);
+    replace(drawn.unwrap_or_default(), lines);
+    *drawn = Some(lines.len());
+}
+
+/// Erases the lines for good.
+pub(crate) fn close() {
+    let mut drawn = lock(&DRAWN);
+    replace(drawn.take().unwrap_or_default(), &[]);
+}
+
+/// Erases the lines, and keeps them from being drawn while something else is written.
+pub(super) fn make_room<T>(write: impl FnOnce() -> T) -> T {
+    let mut drawn = lock(&DRAWN);
+    match &mut *drawn {
+        Some(count) => replace(std::mem::take(count), &[]),
+        // A reader that blocks one output must not block the other.
+        None => drop(drawn),
+    }
+    write()
+}
+
+fn replace(count: usize, lines: &[String]) {
+    if count == 0 && lines.is_empty() {
+        return;
+    }
+    let up = if count > 0 {
+        format!("\r\u{1b}[{count}A")
+    } else {
+        String::new()
+    };
+    let text = String::from_iter(lines.iter().map(|line| format!("{line}\u{1b}[K\n")));
+    let mut terminal = io::stdout().lock();
+    // A terminal that fails here is gone.
+    let _ = write!(terminal, "{up}{text}\u{1b}[J").and_then(|()| terminal.flush());
+}

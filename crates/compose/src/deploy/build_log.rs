@@ -1,0 +1,108 @@
+//! The output of a build or a pull. It is held back while it says nothing new, and shown if the command fails.
+
+use std::{
+    collections::VecDeque,
+    io,
+    process::{ExitStatus, Stdio},
+};
+
+use tokio::{
+    io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
+    net::unix::pipe,
+    process::Command,
+};
+
+use super::effects::{ONLY_TASK, Progress};
+use crate::{console::Console, programs::variables::UNSET_WARNING};
+
+/// Number of lines that are held back. The cause of a failure is at the end.
+const LINES_MAX: usize = 2000;
+/// Longer lines are divided.
+const LINE_BYTES_MAX: u64 = 16 << 10;
+
+/// Runs Compose without a time limit. A terminal shows its latest line. A pipe gets all lines once a step of the build has run,
+/// so that a pipeline keeps the log of a real build.
+pub(super) async fn run(
+    mut command: Command,
+    progress: &dyn Progress,
+    console: Console,
+) -> io::Result<ExitStatus> {
+    let (output, input) = io::pipe()?;
+    let mut child = command
+        .stdin(Stdio::null())
+        .stdout(input.try_clone()?)
+        .stderr(input)
+        .spawn()?;
+    // It holds the other end of the pipe.
+    drop(command);
+    let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output.into())?);
+    let (mut held, mut is_shown) = (VecDeque::new(), false);
+    loop {
+        let mut line = Vec::new();
+        if (&mut output)
+            .take(LINE_BYTES_MAX)
+            .read_until(b'\n', &mut line)
+            .await?
+            == 0
+        {
+            break;
+        }
+        let line = String::from_utf8_lossy(&line).trim_end().to_owned();
+        if line.contains(UNSET_WARNING) {
+            continue;
+        }
+        is_shown |= !progress.is_live() && shows_work(&line);
+        if !is_shown && !line.is_empty() {
+            progress.detail(ONLY_TASK, &line);
+        }
+        if held.len() == LINES_MAX {
+            held.pop_front();
+        }
+        held.push_back(line);
+        if is_shown {
+            progress.detail(ONLY_TASK, "");
+            held.drain(..).for_each(|line| (console.line)(&line));
+        }
+    }
+    let status = child.wait().await?;
+    if !status.success() {
+        held.iter().for_each(|line| (console.line)(line));
+    }
+    Ok(status)
+}
+
+/// Whether a line comes from a step that was not cached: `#7 0.312 TEXT` of BuildKit, or the notice of the legacy builder.
+fn shows_work(line: &str) -> bool {
+    let mut words = line.split_whitespace();
+    let is_of_step = words.next().is_some_and(|word| word.starts_with('#'));
+    let has_time = words
+        .next()
+        .is_some_and(|word| word.contains('.') && word.parse::<f64>().is_ok());
+    (is_of_step && has_time) || line.contains("---> Running in")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_step_that_runs_shows_work() {
+        for line in [
+            "#7 [web 3/4] RUN npm ci",
+            "#7 CACHED",
+            "#2 DONE 0.1s",
+            "#3 transferring context: 2B done",
+            " ---> Using cache",
+            "",
+        ] {
+            assert!(!shows_work(line), "{line}");
+        }
+        for line in [
+            "#7 0.312 added 57 packages",
+            "#7 12.41",
+            " ---> Running in 4f2a",
+        ] {
+            assert!(shows_work(line), "{line}");
+        }
+    }
+}

@@ -1,0 +1,176 @@
+//! The lines of a running deploy. Hosts print them, scripts search them, and a laptop reads them back to draw its terminal. Pure.
+//!
+//! | line | meaning |
+//! |---|---|
+//! | `✓   1.2 s  web: wait until healthy` | a step, with its [`Sign`] |
+//! | `! …` | the user may need to act |
+//! | `· …` | a routine fact |
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    time::Duration,
+};
+
+use serde::{Deserialize, Serialize};
+
+pub const WARNING: &str = "! ";
+pub const NOTE: &str = "· ";
+
+/// The actions that concern images rather than containers.
+pub const BUILD: &str = "build";
+pub const PULL: &str = "pull";
+/// The action that judges a new container by its calls.
+pub const WATCH_CALLS: &str = "watch under calls";
+/// How the reason begins if that action has had nothing to judge.
+pub const NO_REQUESTS: &str = "no requests seen";
+/// Stand-ins are counted in the subject of a step, not named.
+pub const STAND_IN: &str = "stand-in";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Sign {
+    Running,
+    Done,
+    Failed,
+    /// The step has proved nothing.
+    Inconclusive,
+}
+
+impl Sign {
+    const ALL: [Self; 4] = [Self::Running, Self::Done, Self::Failed, Self::Inconclusive];
+
+    pub fn as_str(self) -> &'static str {
+        match self {
+            Self::Running => "…",
+            Self::Done => "✓",
+            Self::Failed => "✗",
+            Self::Inconclusive => "?",
+        }
+    }
+}
+
+/// A line about a step of some services.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct StepLine<'a> {
+    pub sign: Sign,
+    pub time: Duration,
+    /// The services, separated by commas.
+    pub subject: &'a str,
+    /// The action, and after a colon the reason for its wait or its doubt.
+    pub text: &'a str,
+}
+
+impl<'a> StepLine<'a> {
+    pub fn parse(line: &'a str) -> Option<Self> {
+        let (sign, rest) = line.split_once(' ')?;
+        let (seconds, rest) = rest.trim_start().split_once(" s  ")?;
+        let (subject, text) = rest.split_once(": ")?;
+        Some(Self {
+            sign: Sign::ALL.into_iter().find(|known| known.as_str() == sign)?,
+            time: Duration::try_from_secs_f64(seconds.parse().ok()?).ok()?,
+            subject,
+            text,
+        })
+    }
+
+    pub fn services(&self) -> impl Iterator<Item = &'a str> + use<'a> {
+        self.subject.split(", ")
+    }
+}
+
+pub fn step(sign: Sign, time: Duration, text: &str) -> String {
+    format!("{} {:5.1} s  {text}", sign.as_str(), time.as_secs_f64())
+}
+
+pub fn note(text: &str) -> String {
+    format!("{NOTE}{text}")
+}
+
+/// A service whose old container stops before its new one starts. This type is part of the SSH protocol.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct StopFirst {
+    pub service: String,
+    pub reason: String,
+}
+
+impl StopFirst {
+    /// Returns each reason with one sentence for all its services.
+    pub fn summaries<'a>(stops: impl IntoIterator<Item = &'a Self>) -> Vec<(&'a str, String)> {
+        let mut by_reason = BTreeMap::<&str, BTreeSet<&str>>::new();
+        for Self { service, reason } in stops {
+            by_reason.entry(reason).or_default().insert(service);
+        }
+        let summaries = by_reason.into_iter().map(|(reason, services)| {
+            let each = if services.len() > 1 { "each of " } else { "" };
+            let services = Vec::from_iter(services).join(", ");
+            (
+                reason,
+                format!("{each}{services} stops before its new container starts, because {reason}"),
+            )
+        });
+        summaries.collect()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn step_is_read_back() {
+        for sign in Sign::ALL {
+            let time = Duration::from_millis(123_500);
+            let line = step(sign, time, "api, web: wait until healthy: it is paused");
+            let (subject, text) = ("api, web", "wait until healthy: it is paused");
+            assert_eq!(
+                StepLine::parse(&line),
+                Some(StepLine {
+                    sign,
+                    time,
+                    subject,
+                    text
+                })
+            );
+        }
+    }
+
+    #[test]
+    fn other_lines_are_no_steps() {
+        for line in [
+            "",
+            "✓   1.0 s  take down web",
+            "… wait",
+            "✓  -1.0 s  a: b",
+            "  web-1 | ✓ 1.0 s  a: b",
+            "#5 0.3 s  a: b",
+        ] {
+            assert_eq!(StepLine::parse(line), None, "{line}");
+        }
+    }
+
+    #[test]
+    fn services_with_one_reason_share_a_sentence() {
+        let stops = [
+            ("db", "it is stateful"),
+            ("cron", "it has no port"),
+            ("cache", "it is stateful"),
+            ("db", "it is stateful"),
+        ]
+        .map(|(service, reason)| StopFirst {
+            service: service.into(),
+            reason: reason.into(),
+        });
+        let texts = Vec::from_iter(
+            StopFirst::summaries(&stops)
+                .into_iter()
+                .map(|(_, text)| text),
+        );
+        assert_eq!(
+            texts,
+            [
+                "cron stops before its new container starts, because it has no port",
+                "each of cache, db stops before its new container starts, because it is stateful",
+            ]
+        );
+    }
+}

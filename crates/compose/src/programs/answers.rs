@@ -1,0 +1,170 @@
+//! What Compose has already answered. Each start of Compose takes a fifth of a second, and the stages of `sidecar up` repeat
+//! the same questions.
+//!
+//! A question is known by a checksum of all that its answer depends on, so nothing has to be invalidated.
+
+use std::{collections::BTreeMap, fmt, os::unix::fs::MetadataExt as _, path::Path};
+
+use data_encoding::HEXLOWER;
+use ring::digest::{SHA256, digest};
+use serde::{Deserialize, Serialize};
+
+/// Number of answers at which all are forgotten. A stage adds at most five.
+const ANSWERS_MAX: usize = 64;
+
+/// They contain the project's secrets, so most of them exist only in memory.
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub struct Answers {
+    by_question: BTreeMap<String, Answer>,
+    /// The last question on each topic.
+    latest: BTreeMap<Topic, String>,
+}
+
+#[derive(Clone, Default, Serialize, Deserialize)]
+pub(super) struct Answer {
+    pub(super) output: String,
+    pub(super) messages: String,
+}
+
+/// The kinds of answers that a host stores for its next deploy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+pub(super) enum Topic {
+    Version,
+    Hashes,
+}
+
+pub(super) struct Question {
+    checksum: String,
+    topic: Option<Topic>,
+}
+
+impl fmt::Debug for Answers {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_set().entries(self.by_question.keys()).finish()
+    }
+}
+
+impl From<String> for Answer {
+    fn from(output: String) -> Self {
+        Self {
+            output,
+            ..Self::default()
+        }
+    }
+}
+
+impl Question {
+    /// `inputs` are all that the answer depends on.
+    pub(super) fn new(inputs: &impl Serialize, topic: Option<Topic>) -> Self {
+        let checksum = digest(&SHA256, &host::json::encode(inputs));
+        Self {
+            checksum: HEXLOWER.encode(checksum.as_ref()),
+            topic,
+        }
+    }
+}
+
+impl Answers {
+    pub(super) fn get(&self, question: &Question) -> Option<Answer> {
+        self.by_question.get(&question.checksum).cloned()
+    }
+
+    pub(super) fn insert(&mut self, Question { checksum, topic }: Question, answer: Answer) {
+        if self.by_question.len() >= ANSWERS_MAX {
+            let latest = &self.latest;
+            self.by_question
+                .retain(|known, _| latest.values().any(|kept| kept == known));
+        }
+        self.latest
+            .extend(topic.map(|topic| (topic, checksum.clone())));
+        self.by_question.insert(checksum, answer);
+    }
+
+    /// The answers for the next deploy, by their questions.
+    pub fn to_stored(&self) -> BTreeMap<String, String> {
+        let stored = self.latest.values().filter_map(|checksum| {
+            Some((
+                checksum.clone(),
+                self.by_question.get(checksum)?.output.clone(),
+            ))
+        });
+        stored.collect()
+    }
+
+    pub(crate) fn add_stored(&mut self, stored: &BTreeMap<String, String>) {
+        let answers = stored
+            .iter()
+            .map(|(checksum, output)| (checksum.clone(), output.clone().into()));
+        self.by_question.extend(answers);
+    }
+}
+
+/// A text that changes whenever the file at a path, or behind its links, is written or replaced. `None` if there is none.
+pub(crate) fn stamp(path: &Path) -> Option<String> {
+    let file = path.metadata().ok()?;
+    Some(format!(
+        "{} {} {} {}.{}",
+        path.display(),
+        file.ino(),
+        file.len(),
+        file.ctime(),
+        file.ctime_nsec()
+    ))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn output(answers: &Answers, inputs: &str) -> Option<String> {
+        answers
+            .get(&Question::new(&inputs, None))
+            .map(|answer| answer.output)
+    }
+
+    #[test]
+    fn only_the_latest_answer_on_a_topic_is_stored() {
+        let mut answers = Answers::default();
+        for (inputs, topic) in [
+            ("old", Some(Topic::Hashes)),
+            ("new", Some(Topic::Hashes)),
+            ("secret", None),
+        ] {
+            answers.insert(Question::new(&inputs, topic), inputs.to_uppercase().into());
+        }
+        assert_eq!(output(&answers, "secret").as_deref(), Some("SECRET"));
+
+        let mut next = Answers::default();
+        next.add_stored(&answers.to_stored());
+        let known = ["old", "new", "secret"].map(|inputs| output(&next, inputs));
+        assert_eq!(known, [None, Some("NEW".to_owned()), None]);
+    }
+
+    #[test]
+    fn number_of_answers_is_bounded() {
+        let mut answers = Answers::default();
+        answers.insert(
+            Question::new(&"version", Some(Topic::Version)),
+            "2.40".to_owned().into(),
+        );
+        for number in 0..10 * ANSWERS_MAX {
+            answers.insert(Question::new(&number, None), Answer::default());
+        }
+        assert!(answers.by_question.len() <= ANSWERS_MAX);
+        assert_eq!(output(&answers, "version").as_deref(), Some("2.40"));
+    }
+
+    #[test]
+    fn stamp_follows_a_link_to_another_file() {
+        let directory = tempfile::tempdir().unwrap();
+        let [old, new, link] = ["old", "new", "link"].map(|name| directory.path().join(name));
+        assert_eq!(stamp(&link), None);
+        let stamps = [old, new].map(|file| {
+            std::fs::write(&file, "same").unwrap();
+            let _ = std::fs::remove_file(&link);
+            std::os::unix::fs::symlink(&file, &link).unwrap();
+            stamp(&link).unwrap()
+        });
+        assert_ne!(stamps[0], stamps[1]);
+    }
+}

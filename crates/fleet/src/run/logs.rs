@@ -1,0 +1,54 @@
+//! `sidecar logs`. The hosts print the lines by themselves.
+
+use super::hosts::Hosts;
+use crate::{
+    messages::{LogSelection, Request, Revision},
+    plan::Host,
+};
+
+/// Number of answers in a row after which nothing more is expected. They span the gap of a `docker restart`.
+const IDLE_ANSWERS: usize = 4;
+
+pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
+    hosts.ask_all(
+        &|host| with_compose(host, project, selection, false),
+        &mut |_, ()| {},
+    );
+}
+
+/// Returns once no host runs one of the services or deploys the project. A service may move, so all hosts stay until then.
+pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
+    let is_recent = |host: &Host| host.description.revision >= Revision::V0_8;
+    hosts.request_some(&|host| !is_recent(host), &|host| {
+        with_compose(host, project, selection, true)
+    });
+    let mut idle = 0;
+    while idle < IDLE_ANSWERS {
+        idle += 1;
+        hosts.ask_some(
+            &is_recent,
+            &|_| Request::FollowLogs(selection.clone()),
+            &mut |_, is_active| {
+                if is_active {
+                    idle = 0;
+                }
+            },
+        );
+    }
+    hosts.collect(&|host| !is_recent(host), &mut |_, ()| {});
+}
+
+fn with_compose(host: &Host, project: &str, selection: &LogSelection, follows: bool) -> Request {
+    let mut flags = vec![
+        format!("--follow={follows}"),
+        format!("--timestamps={}", selection.timestamps),
+    ];
+    flags.extend(selection.start_flags());
+    let services = host
+        .containers(project)
+        .map(|container| container.service.clone());
+    Request::Logs(
+        flags,
+        services.filter(|name| selection.includes(name)).collect(),
+    )
+}

@@ -1,0 +1,65 @@
+//! The progress of an upload or a copy.
+
+use std::time::{Duration, Instant};
+
+use super::hosts::Reporter;
+use crate::plan::moves::size;
+
+/// Time between two lines in a pipe.
+const PIPE_INTERVAL: Duration = Duration::from_secs(5);
+const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
+
+pub(super) struct Meter<'a> {
+    reporter: Reporter,
+    host: String,
+    subject: &'a str,
+    total: u64,
+    done: u64,
+    began: Instant,
+    reported: Option<Instant>,
+}
+
+impl<'a> Meter<'a> {
+    pub(super) fn new(reporter: Reporter, host: &str, subject: &'a str, total: u64) -> Self {
+        Self {
+            reporter,
+            host: host.to_owned(),
+            subject,
+            total,
+            done: 0,
+            began: Instant::now(),
+            reported: None,
+        }
+    }
+
+    pub(super) fn say(&self, text: &str) {
+        (self.reporter.line)(&self.host, &format!("… {}: {text}", self.subject));
+    }
+
+    /// `verb` is a past participle.
+    pub(super) fn add(&mut self, bytes: usize, verb: &str) {
+        self.done += bytes as u64;
+        let interval = if self.reporter.is_live {
+            TERMINAL_INTERVAL
+        } else {
+            PIPE_INTERVAL
+        };
+        if self.reported.unwrap_or(self.began).elapsed() < interval {
+            return;
+        }
+        // An archive can be larger than its files.
+        let total = self.done.max(self.total).max(1);
+        let millis = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
+        let (percent, rate) = (self.done * 100 / total, size(self.done * 1000 / millis));
+        self.say(&format!(
+            "{} of {} {verb} ({percent}%, {rate}/s)",
+            size(self.done),
+            size(total)
+        ));
+        self.reported = Some(Instant::now());
+    }
+
+    pub(super) fn has_reported(&self) -> bool {
+        self.reported.is_some()
+    }
+}

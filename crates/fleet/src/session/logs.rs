@@ -1,0 +1,279 @@
+//! `sidecar logs --follow` on a host. Compose would end with the first container that a deploy stops, so each container gets a
+//! `docker logs` of its own.
+
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    io::{self, BufReader, PipeReader, Write as _},
+    process::{Child, Command, Stdio},
+    thread::{self, JoinHandle},
+    time::Duration,
+};
+
+use compose::{
+    deploy::lock,
+    engine::{self, project_label},
+    errors::Context as _,
+};
+use discovery::docker::{
+    compose::{PROJECT, SERVICE},
+    project::STAND_IN,
+};
+use docker::{Container, DockerClient, EventAction, EventStream};
+use jiff::Timestamp;
+use problem::Error;
+use tokio::time::timeout;
+
+use crate::{messages::LogSelection, transport::lines::next_line};
+
+/// Longest wait for an event before the laptop gets its answer.
+const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
+
+pub(super) struct Followers {
+    project: String,
+    selection: LogSelection,
+    events: EventStream,
+    containers: Vec<Container>,
+    /// By the ID of the container.
+    logs: BTreeMap<String, Log>,
+    /// The containers that have started since their `docker logs` did. It ends with the run that it has found.
+    restarted: BTreeSet<String>,
+}
+
+enum Log {
+    Open(Follower),
+    /// With the time of its last line.
+    Ended(Option<Timestamp>),
+    /// As with a log driver that keeps nothing.
+    Failed,
+}
+
+struct Follower {
+    docker: Child,
+    /// Returns the time of the last line.
+    printing: Option<JoinHandle<Option<Timestamp>>>,
+}
+
+/// Turns the lines of `docker logs --timestamps` into those of `docker compose logs`. Pure.
+struct Formatter {
+    prefix: String,
+    shows_times: bool,
+    /// The lines up to this time were printed before the container restarted.
+    printed_until: Option<Timestamp>,
+    latest: Option<Timestamp>,
+}
+
+impl Followers {
+    pub(super) async fn start(
+        docker: &DockerClient,
+        project: &str,
+        selection: LogSelection,
+    ) -> Result<Self, Error> {
+        let events = docker.events_of_labelled(&project_label(project)).await;
+        let mut followers = Self {
+            project: project.to_owned(),
+            selection,
+            events: events.context("cannot watch the containers")?,
+            containers: Vec::new(),
+            logs: BTreeMap::new(),
+            restarted: BTreeSet::new(),
+        };
+        followers.list(docker).await?;
+        for container in &followers.containers {
+            let follower = followers.follow(container, &followers.selection.start_flags(), None)?;
+            followers
+                .logs
+                .insert(container.id.clone(), Log::Open(follower));
+        }
+        Ok(followers)
+    }
+
+    /// Follows the containers that have started. Returns whether more lines can come.
+    pub(super) async fn update(&mut self, docker: &DockerClient) -> Result<bool, Error> {
+        if let Ok(event) = timeout(EVENT_TIMEOUT, self.events.next()).await {
+            if let EventAction::Started(id) = event.context("cannot watch the containers")?.action {
+                self.restarted.insert(id);
+            }
+            self.list(docker).await?;
+        }
+        for log in self.logs.values_mut() {
+            if let Log::Open(follower) = log
+                && let Some(ended) = follower.try_finish()
+            {
+                *log = ended;
+            }
+        }
+        self.resume()?;
+
+        if !self.logs.is_empty() && self.logs.values().all(|log| matches!(log, Log::Failed)) {
+            return Err(Error::msg("`docker logs` failed; see its output above"));
+        }
+        let may_print = |container: &Container| {
+            !container.is_stopped() && !matches!(self.logs.get(&container.id), Some(Log::Failed))
+        };
+        Ok(self.logs.values().any(|log| matches!(log, Log::Open(_)))
+            || self.containers.iter().any(may_print)
+            || lock::has_rollout(&self.project))
+    }
+
+    async fn list(&mut self, docker: &DockerClient) -> Result<(), Error> {
+        self.containers = engine::list_all(docker).await?;
+        self.containers.retain(|container| {
+            container.label(PROJECT) == Some(&self.project)
+                && container.label(STAND_IN).is_none()
+                && self
+                    .selection
+                    .includes(container.label(SERVICE).unwrap_or_default())
+        });
+        let exists = |id: &String| self.containers.iter().any(|container| container.id == *id);
+        self.logs
+            .retain(|id, log| exists(id) || matches!(log, Log::Open(_)));
+        self.restarted.retain(exists);
+        Ok(())
+    }
+
+    fn resume(&mut self) -> io::Result<()> {
+        for container in &self.containers {
+            let printed_until = match self.logs.get(&container.id) {
+                None => None,
+                Some(Log::Ended(time)) => *time,
+                Some(Log::Open(_) | Log::Failed) => continue,
+            };
+            if self.restarted.remove(&container.id) {
+                let since = Vec::from_iter(printed_until.map(|time| format!("--since={time}")));
+                let follower = self.follow(container, &since, printed_until)?;
+                self.logs.insert(container.id.clone(), Log::Open(follower));
+            }
+        }
+        Ok(())
+    }
+
+    fn follow(
+        &self,
+        container: &Container,
+        flags: &[String],
+        printed_until: Option<Timestamp>,
+    ) -> io::Result<Follower> {
+        let (output, input) = io::pipe()?;
+        let docker = Command::new("docker")
+            .args(["logs", "--follow", "--timestamps"])
+            .args(flags)
+            .arg(&container.id)
+            .stdin(Stdio::null())
+            .stdout(input.try_clone()?)
+            .stderr(input)
+            .spawn()?;
+        let names = self.containers.iter().map(|other| self.title(other).len());
+        let formatter = Formatter {
+            prefix: format!(
+                "{:1$}  | ",
+                self.title(container),
+                names.max().unwrap_or_default()
+            ),
+            shows_times: self.selection.timestamps,
+            printed_until,
+            // With `--tail 0`, a restart must not bring the earlier lines.
+            latest: printed_until.or_else(|| (!flags.is_empty()).then(Timestamp::now)),
+        };
+        Ok(Follower {
+            docker,
+            printing: Some(thread::spawn(move || print(output, formatter))),
+        })
+    }
+
+    /// Such as `web-1`.
+    fn title<'a>(&self, container: &'a Container) -> &'a str {
+        let name = container.display_name();
+        name.strip_prefix(&format!("{}-", self.project))
+            .unwrap_or(name)
+    }
+}
+
+impl Follower {
+    fn try_finish(&mut self) -> Option<Log> {
+        let latest = self
+            .printing
+            .take_if(|printing| printing.is_finished())?
+            .join();
+        Some(match (self.docker.wait(), latest) {
+            (Ok(status), Ok(latest)) if status.success() => Log::Ended(latest),
+            _ => Log::Failed,
+        })
+    }
+}
+
+impl Drop for Follower {
+    fn drop(&mut self) {
+        // It may have ended.
+        let _ = self.docker.kill().and_then(|()| self.docker.wait());
+    }
+}
+
+/// Returns the time of the last line.
+fn print(output: PipeReader, mut formatter: Formatter) -> Option<Timestamp> {
+    let mut output = BufReader::new(output);
+    while let Some(line) = next_line(&mut output) {
+        if let Some(line) = formatter.format(&line)
+            && io::stderr().write_all(line.as_bytes()).is_err()
+        {
+            break;
+        }
+    }
+    formatter.latest
+}
+
+impl Formatter {
+    fn format(&mut self, line: &str) -> Option<String> {
+        let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
+        // An error of `docker`, or the rest of a very long line.
+        let Ok(time) = first.parse::<Timestamp>() else {
+            return Some(format!("{}{line}\n", self.prefix));
+        };
+        if Some(time) <= self.printed_until {
+            return None;
+        }
+        self.latest = self.latest.max(Some(time));
+        // The engine repeats the time after every 16 KiB of a line.
+        let stamp = format!("{first} ");
+        let shown = if self.shows_times { &stamp } else { "" };
+        Some(format!(
+            "{}{shown}{}\n",
+            self.prefix,
+            rest.replace(&stamp, "")
+        ))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const OLD: &str = "2027-01-04T09:00:00.000000001Z";
+    const NEW: &str = "2027-01-04T09:00:00.000000002Z";
+
+    fn formatter(shows_times: bool) -> Formatter {
+        Formatter {
+            prefix: "web-1  | ".to_owned(),
+            shows_times,
+            printed_until: OLD.parse().ok(),
+            latest: None,
+        }
+    }
+
+    #[test]
+    fn resumed_log_repeats_no_line() {
+        let mut formatter = formatter(false);
+        assert_eq!(formatter.format(&format!("{OLD} stopping")), None);
+        assert_eq!(
+            formatter.format(&format!("{NEW} started")).unwrap(),
+            "web-1  | started\n"
+        );
+        assert_eq!(formatter.format(NEW).unwrap(), "web-1  | \n");
+        assert_eq!(formatter.latest, NEW.parse().ok());
+    }
+
+    #[test]
+    fn long_line_has_its_time_only_once() {
+        let line = formatter(true).format(&format!("{NEW} first{NEW} second"));
+        assert_eq!(line.unwrap(), format!("web-1  | {NEW} firstsecond\n"));
+    }
+}

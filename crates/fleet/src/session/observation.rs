@@ -1,0 +1,62 @@
+//! The facts outside the project's files from which a host's plan follows. While they stay the same, so does the plan.
+
+use std::collections::BTreeSet;
+
+use compose::engine::project_label;
+use documents::Instance;
+
+use super::machine::{Machine, Member};
+
+#[derive(Debug, PartialEq, Eq)]
+pub(super) struct Observation {
+    /// The IDs of the project's containers, each with whether it is stopped.
+    containers: BTreeSet<(String, bool)>,
+    instances: BTreeSet<String>,
+    /// Each service with its home.
+    homes: BTreeSet<(String, String)>,
+}
+
+impl Observation {
+    /// Returns `None` if the engine or the agent does not answer.
+    pub(super) async fn take(machine: &Machine<impl Member>) -> Option<Self> {
+        let label = project_label(&machine.opening.project);
+        let containers = machine.docker.list_labelled(&label).await.ok()?;
+        let instances = machine.agent.instances().await.ok()?;
+        let homes = machine.agent.homes().await.ok()?;
+        Some(Self {
+            containers: containers
+                .iter()
+                .map(|container| (container.id.clone(), container.is_stopped()))
+                .collect(),
+            instances: instances.iter().filter_map(describe).collect(),
+            homes: homes
+                .homes
+                .into_iter()
+                .map(|home| (home.service, home.host))
+                .collect(),
+        })
+    }
+}
+
+/// What a stand-in depends on, which a mere replacement of the instance does not change.
+fn describe(instance: &Instance) -> Option<String> {
+    let Instance {
+        name,
+        hostname,
+        down,
+        mode,
+        ..
+    } = instance;
+    let has_data = instance
+        .project
+        .as_ref()
+        .filter(|_| !instance.is_removed())?
+        .data;
+    let ports = instance
+        .named_ports()
+        .map(|port| format!("{}/{} {}", port.port, port.kind, port.observed));
+    Some(format!(
+        "{name} {hostname} {down} {mode} {has_data} {:?}",
+        BTreeSet::from_iter(ports)
+    ))
+}
