@@ -39,7 +39,12 @@ impl Content {
         };
         let mut hash = Context::new(&SHA1_FOR_LEGACY_USE_ONLY);
         hash.update(format!("blob {}\0", metadata.len()).as_bytes());
-        add_to_hash(&mut hash, open(path)?).map_err(at(path))?;
+        if metadata.is_symlink() {
+            add_to_hash(&mut hash, open(path)?)
+        } else {
+            File::open(path).and_then(|file| add_to_hash(&mut hash, file))
+        }
+        .map_err(at(path))?;
         Ok(Some(Self {
             id: HEXLOWER.encode(hash.finish().as_ref()),
             mode: if metadata.is_symlink() {
@@ -64,7 +69,8 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 pub fn add_to_hash(hash: &mut Context, mut source: impl Read) -> io::Result<()> {
-    let mut buffer = vec![0; 64 << 10];
+    // Most files are small, and the buffer is cleared for each.
+    let mut buffer = [0; 16 << 10];
     loop {
         match source.read(&mut buffer)? {
             0 => return Ok(()),

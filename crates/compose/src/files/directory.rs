@@ -290,10 +290,14 @@ impl Directory {
             }
         }
         // Prisma, for one, takes an empty directory for a broken migration.
-        for (change, _) in deleted {
-            if let Some(kept) = &change.kept_directory {
-                root.prune(&change.path, kept);
-            }
+        let emptied = deleted.filter_map(|(change, _)| {
+            Some((
+                change.path.rsplit_once('/')?.0,
+                change.kept_directory.as_ref()?,
+            ))
+        });
+        for (directory, kept) in BTreeSet::from_iter(emptied) {
+            root.prune(directory, kept);
         }
         Ok(())
     }

@@ -74,9 +74,12 @@ impl Root {
         })
     }
 
-    /// Removes the empty directories above a deleted file, as far as they are below `kept`.
+    /// Removes a directory and those above it, as far as they are empty and below `kept`.
     pub(super) fn prune(&self, path: &str, kept: &str) {
-        for parent in Vec::from_iter(parents(path)).into_iter().rev() {
+        for parent in Vec::from_iter(parents(path).chain([path]))
+            .into_iter()
+            .rev()
+        {
             if parent.len() > kept.len()
                 && let Ok(Some(directory)) = self.resolve(parent)
                 && !directory
@@ -158,8 +161,12 @@ fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
     let write = || {
         let directory = path.parent().unwrap_or(path);
         make_directory(directory)?;
-        remove_empty_directories(path)?;
-        let owner = if path.is_file() { path } else { directory };
+        let is_new = path.symlink_metadata().is_err();
+        if !is_new {
+            remove_empty_directories(path)?;
+        }
+        let replaces = !is_new && path.is_file();
+        let owner = if replaces { path } else { directory };
         if mode == LINK {
             remove(&draft)?;
             symlink(io::read_to_string(source)?, &draft)?;
@@ -171,7 +178,7 @@ fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
         draft.set_permissions(Permissions::from_mode(mode))?;
         copy_owner(owner, draft.path());
         // A new file replaces nothing, and a first upload has thousands.
-        if path.exists() {
+        if replaces {
             draft.sync()?;
         }
         draft.put_in_place(path)

@@ -5,6 +5,8 @@
 //!   a `../common.env` that only the host has.
 
 use std::{
+    collections::BTreeMap,
+    ffi::OsString,
     fs, io,
     os::unix::fs::symlink,
     path::{Path, PathBuf},
@@ -18,6 +20,9 @@ use super::{
 pub const FILES: &str = "files";
 pub const VIEW: &str = "view";
 
+/// The names in one directory of the view that differ from the host's, each with the target of its link. `None` hides a name.
+type Targets = BTreeMap<OsString, Option<PathBuf>>;
+
 /// It is removed when this is dropped.
 #[derive(Debug)]
 pub struct Scratch {
@@ -27,10 +32,8 @@ pub struct Scratch {
 impl Scratch {
     /// Replaces what a killed run has left at the path.
     pub fn create(path: PathBuf) -> io::Result<Self> {
-        match fs::remove_dir_all(&path) {
-            Err(error) if !is_absence(&error) => return Err(at(&path)(error)),
-            _ => content::make_private_directory(&path)?,
-        }
+        remove_all(&path)?;
+        content::make_private_directory(&path)?;
         Ok(Self { path })
     }
 
@@ -40,6 +43,28 @@ impl Scratch {
 
     /// Returns the view of a directory of the host. Entries can be changed there without any effect on the host.
     pub fn view(&self, directory: &Path) -> io::Result<PathBuf> {
+        self.view_with(directory, &Targets::new())
+    }
+
+    /// Lets the view show a link to a target at each of these paths of the host, or nothing.
+    pub(super) fn show(
+        &self,
+        paths: impl IntoIterator<Item = (PathBuf, Option<PathBuf>)>,
+    ) -> io::Result<()> {
+        let mut directories = BTreeMap::<PathBuf, Targets>::new();
+        for (path, target) in paths {
+            let directory = path.parent().unwrap_or(&path).to_owned();
+            directories
+                .entry(directory)
+                .or_default()
+                .insert(path.file_name().unwrap_or_default().to_owned(), target);
+        }
+        directories
+            .iter()
+            .try_for_each(|(directory, targets)| self.view_with(directory, targets).map(drop))
+    }
+
+    fn view_with(&self, directory: &Path, targets: &Targets) -> io::Result<PathBuf> {
         let view = match directory.parent().zip(directory.file_name()) {
             Some((parent, name)) => self.view(parent)?.join(name),
             None => self.path.join(VIEW),
@@ -47,25 +72,32 @@ impl Scratch {
         if view.is_symlink() {
             fs::remove_file(&view).map_err(at(&view))?;
         }
-        if !view.is_dir() {
+        if view.is_dir() {
+            targets
+                .keys()
+                .try_for_each(|name| remove_all(&view.join(name)))?;
+        } else {
             fs::create_dir(&view).map_err(at(&view))?;
-            for entry in directory.read_dir().into_iter().flatten().flatten() {
+            let entries = directory.read_dir().into_iter().flatten().flatten();
+            for entry in entries.filter(|entry| !targets.contains_key(&entry.file_name())) {
                 symlink(entry.path(), view.join(entry.file_name())).map_err(at(&view))?;
+            }
+        }
+        for (name, target) in targets {
+            if let Some(target) = target {
+                let link = view.join(name);
+                symlink(target, &link).map_err(at(&link))?;
             }
         }
         Ok(view)
     }
+}
 
-    /// Lets the view show a link to `target` at a path of the host, or nothing.
-    pub(super) fn show(&self, path: &Path, target: Option<&Path>) -> io::Result<()> {
-        let link = self
-            .view(path.parent().unwrap_or(path))?
-            .join(path.file_name().unwrap_or_default());
-        // Of a link, this removes only the link.
-        match fs::remove_dir_all(&link) {
-            Err(error) if !is_absence(&error) => Err(at(&link)(error)),
-            _ => target.map_or(Ok(()), |target| symlink(target, &link).map_err(at(&link))),
-        }
+/// Of a link, this removes only the link.
+fn remove_all(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if !is_absence(&error) => Err(at(path)(error)),
+        _ => Ok(()),
     }
 }
 

@@ -24,14 +24,13 @@ impl DatabaseUse {
         let database = suffixes()
             .find_map(|suffix| path.strip_suffix(suffix))
             .unwrap_or(path);
+        if !root.join(database).is_file() {
+            return Self::None;
+        }
         let shown_by = |suffix| {
             let name = format!("{database}{suffix}");
             match root.join(&name).symlink_metadata() {
-                Ok(file)
-                    if file.is_file()
-                        && root.join(database).is_file()
-                        && !is_from_checkout(&name) =>
-                {
+                Ok(file) if file.is_file() && !is_from_checkout(&name) => {
                     if suffix == INDEX || file.len() == 0 {
                         Self::Opened
                     } else {

@@ -80,12 +80,11 @@ impl Site {
 
     fn receive(&self, manifest: Manifest, checkout: &Path) -> Upload {
         let scratch = Scratch::create(self.home.path().join("scratch")).unwrap();
-        let received = scratch.path.join("received");
+
         let upload = Upload::begin(&self.root(), scratch, manifest).unwrap();
         for entry in upload.lacking() {
             let source = content::open(&checkout.join(upload.offered_path(entry)));
-            fs::write(&received, std::io::read_to_string(source.unwrap()).unwrap()).unwrap();
-            upload.accept(entry, &received).unwrap();
+            upload.accept(entry, &mut source.unwrap()).unwrap();
         }
         upload
     }

@@ -2,8 +2,8 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    fs::{self, File},
-    io,
+    fs,
+    io::{self, Read},
     os::unix::fs::MetadataExt as _,
     path::{Path, PathBuf},
     time::SystemTime,
@@ -22,7 +22,7 @@ use super::{
     root::{self, DRAFT, Root, content_of},
     rule::{Case, Conflict, Verdict, Writable},
     scratch::{FILES, Scratch},
-    tree::{OWN_DIRECTORY, at, below, files, is_placeholder, may_be_data, parents},
+    tree::{OWN_DIRECTORY, below, files, is_placeholder, may_be_data, parents},
 };
 
 #[derive(Debug)]
@@ -136,13 +136,9 @@ impl Upload {
             .path
     }
 
-    /// Stores a lacking file, whose bytes are in `received`.
-    pub fn accept(&self, entry: &Entry, received: &Path) -> io::Result<()> {
-        self.received.put(
-            &entry.path,
-            &mut File::open(received).map_err(at(received))?,
-            entry.content.mode,
-        )?;
+    /// Stores a lacking file in the scratch directory.
+    pub fn accept(&self, entry: &Entry, bytes: &mut dyn Read) -> io::Result<()> {
+        self.received.put(&entry.path, bytes, entry.content.mode)?;
         if self
             .received
             .content(&entry.path)?
@@ -159,26 +155,31 @@ impl Upload {
     /// Returns a view of the project's directory with the release.
     pub fn view(&self) -> io::Result<PathBuf> {
         let root = &self.directory.root;
-        for (path, _) in self
+        let deleted = self
             .found
             .iter()
-            .filter(|(path, found)| found.is_some() && self.manifest.entry(path).is_none())
-        {
-            self.scratch.show(&root.join(path), None)?;
-        }
+            .filter(|(path, found)| found.is_some() && self.manifest.entry(path).is_none());
+        self.scratch
+            .show(deleted.map(|(path, _)| (root.join(path), None)))?;
+        let received = self
+            .lacking()
+            .into_iter()
+            .filter(|entry| entry.content.mode != content::LINK);
+        let files = received.map(|entry| (entry, self.scratch.file(&entry.path)));
         // An unchanged link may lead to a changed file.
         let links = self
             .entries()
-            .map(|(entry, _)| entry)
-            .filter(|entry| entry.content.mode == content::LINK);
-        for entry in links.chain(self.lacking()) {
-            let file = self.source(&entry.path);
-            self.scratch.show(
-                &root.join(&entry.path),
-                Some(&fs::read_link(&file).unwrap_or(file)),
-            )?;
-        }
-        self.scratch.show(&root.join(OWN_DIRECTORY), None)?;
+            .filter(|(entry, _)| entry.content.mode == content::LINK)
+            .map(|(entry, _)| {
+                let link = self.source(&entry.path);
+                (entry, fs::read_link(&link).unwrap_or(link))
+            });
+        self.scratch.show(
+            links
+                .chain(files)
+                .map(|(entry, target)| (root.join(&entry.path), Some(target))),
+        )?;
+        self.scratch.show([(root.join(OWN_DIRECTORY), None)])?;
         let record = Record {
             manifest: self.manifest.clone(),
             changes: Vec::new(),
@@ -466,6 +467,9 @@ impl Upload {
         // A link of the project makes room, whatever is behind it.
         self.installed.resolve(path).ok()??;
         let file = parents(path).find(|parent| self.directory.root.join(parent).is_file());
+        if file.is_none() && !self.directory.root.join(path).exists() {
+            return None;
+        }
         let is_deleted =
             |file: &str| self.is_of_project(file) && self.manifest.entry(file).is_none();
         let foreign = self.other_file(file.unwrap_or(path), |_| true, is_deleted)?;

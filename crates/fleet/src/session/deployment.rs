@@ -2,9 +2,7 @@
 
 use std::{
     collections::BTreeSet,
-    env,
-    fs::File,
-    io,
+    env, io,
     os::unix::net::UnixDatagram,
     path::{Path, PathBuf},
     process::{Child, Command, Stdio},
@@ -13,7 +11,7 @@ use std::{
 use compose::{
     deploy::{lock, logs},
     files::{
-        Directory, Event, Manifest, Scratch, Upload, at,
+        Directory, Event, Manifest, Scratch, Upload,
         content::{make_private_directory, quick_id},
         scratch::VIEW,
     },
@@ -90,7 +88,7 @@ impl Deployment {
             host::fnv1a(host.name.bytes())
         );
         let scratch = Scratch::create(Path::new(&opening.home).join(name))?;
-        let received = scratch.path.join("received");
+
         let upload = Upload::begin(Path::new(&host.directory), scratch, manifest)?;
         let lacking = upload.lacking();
         let paths: Vec<_> = lacking
@@ -99,11 +97,7 @@ impl Deployment {
             .collect();
         Frame::of(&paths).write(&mut io::stdout())?;
         for entry in lacking {
-            inbox.receive(
-                &mut File::create(&received).map_err(at(&received))?,
-                &received,
-            )?;
-            upload.accept(entry, &received)?;
+            upload.accept(entry, &mut inbox.stream())?;
         }
         let view = upload.view()?;
         upload

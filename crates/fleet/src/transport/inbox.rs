@@ -1,7 +1,7 @@
 //! The host's end of a session. The end of the input, or a minute of silence, interrupts the program that works for it.
 
 use std::{
-    io::{self, ErrorKind, Read, Write},
+    io::{self, BufReader, Cursor, ErrorKind, Read, Write},
     path::Path,
     process::{Child, ExitStatus},
     sync::{
@@ -27,6 +27,8 @@ const SILENCE_MAX: Timespec = Timespec {
     tv_nsec: 0,
 };
 const QUEUE_FRAMES: usize = 16;
+/// The capacity of a pipe, which holds many small files.
+const INPUT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
 pub struct Inbox {
@@ -76,15 +78,26 @@ impl Inbox {
     /// Writes one stream. A write error names `path`.
     pub fn receive(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
         loop {
-            let frame = self
-                .next()
-                .ok_or_else(|| io::Error::from(ErrorKind::UnexpectedEof))?;
-            let chunk = frame.chunk()?;
+            let chunk = self.next_chunk()?;
             if chunk.is_empty() {
                 return Ok(());
             }
             sink.write_all(&chunk).map_err(at(path))?;
         }
+    }
+
+    /// Returns a reader of one stream. It has to be read to its end.
+    pub fn stream(&self) -> impl Read {
+        Stream {
+            inbox: self,
+            chunk: Some(Cursor::default()),
+        }
+    }
+
+    fn next_chunk(&self) -> Result<Vec<u8>, Error> {
+        self.next()
+            .ok_or_else(|| io::Error::from(ErrorKind::UnexpectedEof))?
+            .chunk()
     }
 
     /// Has a program interrupted at the end of the session. It has to be passed to [`Inbox::wait`].
@@ -105,8 +118,32 @@ impl Inbox {
     }
 }
 
+struct Stream<'a> {
+    inbox: &'a Inbox,
+    /// `None` after the last one.
+    chunk: Option<Cursor<Vec<u8>>>,
+}
+
+impl Read for Stream<'_> {
+    fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
+        while let Some(chunk) = &mut self.chunk {
+            let length = chunk.read(buffer)?;
+            if length > 0 || buffer.is_empty() {
+                return Ok(length);
+            }
+            let next = self
+                .inbox
+                .next_chunk()
+                .map_err(|error| io::Error::other(error.to_string()))?;
+            self.chunk = (!next.is_empty()).then(|| Cursor::new(next));
+        }
+        Ok(0)
+    }
+}
+
 fn forward(sender: &SyncSender<Frame>) {
-    while let Ok(frame) = Frame::read(&mut TimedInput) {
+    let mut input = BufReader::with_capacity(INPUT_BYTES, TimedInput);
+    while let Ok(frame) = Frame::read(&mut input) {
         if frame != Frame::Heartbeat && sender.send(frame).is_err() {
             return;
         }
@@ -133,6 +170,21 @@ impl Read for TimedInput {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn stream_that_breaks_off_is_an_error() {
+        let (sender, frames) = sync_channel(4);
+        for chunk in ["one ", "file", "", "half"] {
+            sender.send(Frame::Chunk(chunk.into())).unwrap();
+        }
+        drop(sender);
+        let inbox = Inbox {
+            frames,
+            state: Arc::default(),
+        };
+        assert_eq!(io::read_to_string(inbox.stream()).unwrap(), "one file");
+        assert!(io::read_to_string(inbox.stream()).is_err());
+    }
 
     #[test]
     fn full_disk_is_reported_with_the_path() {
