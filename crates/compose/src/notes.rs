@@ -67,7 +67,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
         ));
     }
     notes.extend(notes_on_profiles(plan));
-    notes.extend(notes_on_sources(plan));
+    notes.extend(notes_on_sources(plan, &(&plan.local | &plan.tools)));
     notes.extend(differences::notes(plan));
     if keeps_earlier_image(plan) {
         notes.push(format!(
@@ -182,7 +182,7 @@ pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
         notes.push(note_on_drawback(name, drawback));
     }
     if plan.placement.services != plan.previous.services {
-        routine.extend(notes_on_sources(plan));
+        routine.extend(notes_on_sources(plan, &plan.local));
         warnings.extend(differences::notes(plan));
         routine.extend(
             plan.placement
@@ -374,9 +374,9 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-fn notes_on_sources(plan: &Plan<'_>) -> Vec<String> {
+fn notes_on_sources(plan: &Plan<'_>, users: &BTreeSet<&str>) -> Vec<String> {
     let (services, mut notes) = (&plan.project.services, Vec::new());
-    for name in plan.local.union(&plan.tools) {
+    for name in users {
         for (other, owner) in services {
             if let Some(mount) = owner.data_in_source_of(&services[*name])
                 && !plan.local.contains(other.as_str())

@@ -157,7 +157,7 @@ fn unproven_copy(plan: &Plan<'_>, name: &str) -> Option<Problem> {
 }
 
 fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
-    if !plan.is_first_call() || has_handed_over(plan, name, None) {
+    if !plan.is_first_call() || !plan.is_active(name) || has_handed_over(plan, name, None) {
         return None;
     }
     let mut mounts = plan.project.services[name].data_mounts();

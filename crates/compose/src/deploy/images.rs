@@ -260,7 +260,7 @@ pub async fn pulled<'a>(
 ) -> Vec<&'a str> {
     let built = built(release, options);
     let image_of = |name: &str| release.service(name).image.as_deref();
-    let (mut pulled, mut if_missing) = (Vec::new(), Vec::new());
+    let (mut pulled, mut if_missing) = (Vec::new(), BTreeMap::<_, Vec<_>>::new());
     for name in release.services().filter(|name| release.replicas(name) > 0) {
         let Some(image) = image_of(name).filter(|image| *image != image::NAME) else {
             continue;
@@ -272,14 +272,14 @@ pub async fn pulled<'a>(
             _ if is_made_here => {}
             "never" => {}
             "" | "missing" | "if_not_present" | "build" if !options.pull => {
-                if_missing.push((name, image));
+                if_missing.entry(image).or_default().push(name);
             }
             _ => pulled.push(name),
         }
     }
-    for (name, image) in if_missing {
+    for (image, users) in if_missing {
         if engine.docker.image(image).await.is_err() {
-            pulled.push(name);
+            pulled.extend(users);
         }
     }
     pulled

@@ -4,7 +4,7 @@
 use std::net::IpAddr;
 
 use discovery::docker::{compose::SERVICE, project::STAND_IN};
-use docker::{Description, DockerClient, EngineError, Filter, Network};
+use docker::{Container, DockerClient, EngineError, Network};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::{changes::SharedNetwork, record::Record, release::Release};
@@ -16,6 +16,8 @@ pub(super) async fn find(
     record: &Record,
 ) -> Result<Vec<SharedNetwork>, EngineError> {
     let mut shared = Vec::new();
+    let mut running = docker.clone().list().await?.containers;
+    running.retain(Container::is_running);
     for (key, network) in &release.project.networks {
         let described = match docker.network(&network.name).await {
             Err(EngineError::NotFound { .. }) => continue,
@@ -24,9 +26,8 @@ pub(super) async fn find(
         let subnets = described.subnets().filter_map(|subnet| subnet.parse().ok());
         let subnets: Vec<IpNet> = subnets.collect();
         let bridge = (described.driver == "bridge").then_some(&network.name);
-        let others = docker
-            .describe_all(&[Filter::Running, Filter::Network(&network.name)])
-            .await?;
+        let is_member = |other: &&Container| other.networks().any(|(name, _)| name == network.name);
+        let others = Vec::from_iter(running.iter().filter(is_member));
         for service in release.services() {
             let mut addresses = last_addresses(release, record, service);
             addresses.retain(|address| subnets.iter().any(|subnet| subnet.contains(address)));
@@ -38,7 +39,7 @@ pub(super) async fn find(
             let callers = others
                 .iter()
                 .filter(|other| may_keep_address(release, other, service));
-            let neighbours = Vec::from_iter(callers.map(|other| other.name().to_owned()));
+            let neighbours = Vec::from_iter(callers.map(|other| other.display_name().to_owned()));
             if neighbours.is_empty() {
                 continue;
             }
@@ -56,9 +57,7 @@ pub(super) async fn find(
                 was_down,
                 forwarders_max: spare_forwarders(&described, &others) + forwarders.clone().count(),
                 forwarders: forwarders.clone().map(|one| one.id.clone()).collect(),
-                temporary_addresses: forwarders
-                    .flat_map(|one| one.network_settings.addresses())
-                    .collect(),
+                temporary_addresses: forwarders.flat_map(|one| one.addresses()).collect(),
             });
         }
     }
@@ -66,7 +65,7 @@ pub(super) async fn find(
 }
 
 /// Returns how many more forwarders a network has room for. Together they may take half of its free addresses.
-fn spare_forwarders(network: &Network, members: &[Description]) -> usize {
+fn spare_forwarders(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
         .pools()
         .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
@@ -76,7 +75,7 @@ fn spare_forwarders(network: &Network, members: &[Description]) -> usize {
         .reduce(usize::saturating_add)
         .unwrap_or(usize::MAX)
         - 1;
-    let forwarders = members.iter().filter_map(forwarder::owner).count();
+    let forwarders = members.iter().copied().filter_map(forwarder::owner).count();
     let free = addresses.saturating_sub(members.len() - forwarders);
     (free / 2).saturating_sub(forwarders)
 }
@@ -123,8 +122,8 @@ fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool 
     }
 }
 
-fn may_keep_address(release: &Release<'_>, container: &Description, service: &str) -> bool {
-    let label = |name| container.config.label(name);
+fn may_keep_address(release: &Release<'_>, container: &Container, service: &str) -> bool {
+    let label = |name| container.label(name);
     if label(STAND_IN).is_some() || forwarder::owner(container).is_some() {
         return false;
     }

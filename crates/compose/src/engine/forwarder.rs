@@ -5,7 +5,7 @@
 use std::{collections::BTreeSet, net::IpAddr};
 
 use discovery::docker::project::FORWARDER;
-use docker::{Description, DockerClient, EngineError, Filter};
+use docker::{Container, Description, DockerClient, EngineError, Filter};
 use problem::Error;
 use serde_json::json;
 
@@ -64,12 +64,22 @@ impl Forwarder<'_> {
 }
 
 /// Returns the project and the service of a forwarder; `None` for any other container.
-pub(crate) fn owner(container: &Description) -> Option<(&str, &str)> {
-    container.config.label(FORWARDER)?.split_once('/')
+pub(crate) fn owner(container: &Container) -> Option<(&str, &str)> {
+    parse_label(container.label(FORWARDER)?)
+}
+
+fn parse_label(value: &str) -> Option<(&str, &str)> {
+    value.split_once('/')
 }
 
 pub async fn of_project(docker: &DockerClient, project: &str) -> Result<Vec<Description>, Error> {
     let mut all = describe_all(docker, &[Filter::Label(FORWARDER)]).await?;
-    all.retain(|container| owner(container).is_some_and(|(own, _)| own == project));
+    all.retain(|container| {
+        container
+            .config
+            .label(FORWARDER)
+            .and_then(parse_label)
+            .is_some_and(|(own, _)| own == project)
+    });
     Ok(all)
 }

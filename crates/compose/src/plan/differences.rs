@@ -33,7 +33,7 @@ const DIRECT: &str = "run it on the same host as its clients, with the label Sid
 pub fn notes(plan: &Plan<'_>) -> Vec<String> {
     let mut notes = Vec::from_iter(allow_lists(plan));
     notes.extend(clusters(plan));
-    for name in plan.names() {
+    for name in plan.names().filter(|name| plan.is_active(name)) {
         notes.extend(passive_ftp(plan, name));
         notes.extend(host_network(plan, name));
     }
@@ -78,10 +78,11 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     for (name, service) in &project.services {
         let is_served_here =
             |callee| plan.local.contains(callee) && !plan.is_called_directly(callee);
-        if service
-            .networks
-            .values()
-            .any(|network| network.has_fixed_address())
+        if plan.is_active(name)
+            && service
+                .networks
+                .values()
+                .any(|network| network.has_fixed_address())
             && project.callees(name).any(is_served_here)
         {
             callers.push(name);
@@ -101,7 +102,11 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut members = BTreeSet::new();
     for (name, service) in &project.services {
-        if service.image.is_none() || service.build.is_some() || project.is_job(name) {
+        if service.image.is_none()
+            || service.build.is_some()
+            || project.is_job(name)
+            || !plan.is_active(name)
+        {
             continue;
         }
         for callee in project.callees(name) {
@@ -174,7 +179,7 @@ fn host_network(plan: &Plan<'_>, name: &str) -> Option<String> {
              either by name or on localhost."
         ));
     }
-    (plan.is_active(name) && !plan.local.is_empty()).then(|| {
+    (!plan.local.is_empty()).then(|| {
         format!(
             "{name} uses the network of another host, so containers on {} cannot reach it through \
              localhost or host.docker.internal.",

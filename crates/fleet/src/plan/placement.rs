@@ -1,5 +1,7 @@
 //! The rules for the whole project: each service has a host, and the hosts agree on the files.
 
+use std::collections::BTreeSet;
+
 use compose::rules::Data;
 use host::text::{some_of, suggest::similar};
 use problem::Problem;
@@ -70,30 +72,40 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
     {
         errors.push(Problem::failed("up", unknown("service", name, &known)));
     }
-    let is_misspelt = |name: &str| {
-        let mut unknown = settings.placed().filter(|listed| !known.contains(listed));
-        unknown.any(|listed| {
+    let unassigned = Vec::from_iter(all.iter().filter(|service| {
+        let is_wanted = service.is_active || options.services.contains(&service.name);
+        is_wanted && !service.is_job && !settings.is_placed(&service.name)
+    }));
+    let wrong = BTreeSet::from_iter(settings.placed().filter(|listed| !known.contains(listed)));
+    // A misspelt name is one mistake, and its error suggests the right one.
+    let is_meant = |name: &str| {
+        wrong.iter().any(|listed| {
             similar(listed, &known)
                 .first()
                 .is_some_and(|meant| *meant == name)
         })
     };
-    for service in all
-        .iter()
-        .filter(|service| !service.is_job && !settings.is_placed(&service.name))
-    {
-        if (service.is_active || options.services.contains(&service.name))
-            && !is_misspelt(&service.name)
-        {
-            let problem = Problem::failed(
-                "file",
-                format!("the service {} is not assigned to any host", service.name),
+    for service in unassigned.iter().filter(|service| !is_meant(&service.name)) {
+        // So is a service that was renamed only in the Compose file.
+        if unassigned.len() == 1 && wrong.len() == 1 {
+            let unknown = errors.remove(0);
+            errors.insert(
+                0,
+                unknown.fix(format!(
+                    "if it is now called {0}, rename it here too; {0} is not assigned to any host",
+                    service.name
+                )),
             );
-            errors.push(problem.fix(format!(
-                "list it under a host in {}, or give it a Compose profile if it should not run",
-                settings.title
-            )));
+            continue;
         }
+        let problem = Problem::failed(
+            "file",
+            format!("the service {} is not assigned to any host", service.name),
+        );
+        errors.push(problem.fix(format!(
+            "list it under a host in {}, or give it a Compose profile if it should not run",
+            settings.title
+        )));
     }
     errors
 }

@@ -97,13 +97,27 @@ fn unknown_path(name: &str, references: &References) -> Option<Problem> {
 
 /// Passes on Compose's warning. In an env file, it may be about the part of a password after a `$`, which must not be printed.
 fn unset(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
-    let is_variable = |name: &&String| references.used_variables.contains(*name);
+    let is_variable = |name: &&String| {
+        references.used_variables.contains(*name)
+            || references.profile_variables.contains_key(*name)
+    };
+    let is_idle = |name: &String| {
+        host.report
+            .services
+            .iter()
+            .any(|service| service.name == *name && !service.is_active && !service.is_local)
+    };
+    let is_needed = |name: &&String| {
+        references.used_variables.contains(*name)
+            || !references.profile_variables[*name].iter().all(is_idle)
+    };
     let unlisted = host
         .report
         .unset_variables
         .iter()
         .filter(|name| !shell.0.contains_key(*name));
-    let (names, fragments): (Vec<_>, Vec<_>) = unlisted.partition(is_variable);
+    let (mut names, fragments): (Vec<_>, Vec<_>) = unlisted.partition(is_variable);
+    names.retain(is_needed);
     let mut warnings = Vec::new();
     if !names.is_empty() {
         let subject = match names[..] {

@@ -41,6 +41,8 @@ pub struct References {
     pub shell_variables: BTreeSet<String>,
     /// The variables that the Compose files use, and those that env files use in the form `${NAME}`.
     pub(crate) used_variables: BTreeSet<String>,
+    /// The uses by services with `profiles`, which are listed only here: each variable with those services.
+    pub(crate) profile_variables: BTreeMap<String, BTreeSet<String>>,
     /// The forwarded variables in `image:` keys, each with the services whose image it selects.
     pub(crate) image_variables: BTreeMap<String, BTreeSet<String>>,
     /// The variables in the paths of env files, secrets and configs.
@@ -142,7 +144,7 @@ impl References {
             ));
         }
         for name in ["COMPOSE_FILE", "COMPOSE_PROFILES", NAME_VARIABLE] {
-            reader.note_variable(name);
+            reader.note_variable(name, None);
         }
         for path in reader.found.env_files.clone() {
             let text = reader.text(&path);
@@ -271,7 +273,7 @@ impl Reader<'_> {
             self.read(&included, &base);
         }
         self.volumes.push(document["volumes"].clone());
-        self.search(&document, base);
+        self.search_document(&document, base);
         document["name"].as_str().map(str::to_owned)
     }
 
@@ -303,7 +305,6 @@ impl Reader<'_> {
     }
 
     fn read_image(&mut self, name: &str, service: &Value) {
-        let extends = &service["extends"];
         if let Some(image) = service["image"].as_str() {
             for variable in self.scope.dependencies(image) {
                 self.found
@@ -312,7 +313,7 @@ impl Reader<'_> {
                     .or_default()
                     .insert(name.to_owned());
             }
-        } else if let Some(base) = yaml::word(extends.get("service").unwrap_or(extends)) {
+        } else if let Some(base) = extended_service(service) {
             self.extensions.push((name.to_owned(), base));
         }
     }
@@ -388,15 +389,31 @@ impl Reader<'_> {
         ))
     }
 
-    /// Looks at all depths, since anchors may stand anywhere. The parser limits the depth.
-    fn search(&mut self, value: &Value, base: &str) {
+    fn search_document(&mut self, document: &Value, base: &str) {
+        let mut rest = document.clone();
+        let services = rest
+            .as_mapping_mut()
+            .and_then(|keys| keys.remove("services"))
+            .unwrap_or_default();
+        let extended =
+            Vec::from_iter(pairs(&services).filter_map(|(_, service)| extended_service(service)));
+        for (name, service) in pairs(&services) {
+            let is_optional = !service["profiles"].is_null() && !extended.contains(&name);
+            self.search(service, base, is_optional.then_some(&name));
+        }
+        self.search(&rest, base, None);
+    }
+
+    /// Looks at all depths, since anchors may stand anywhere. The parser limits the depth. `optional` is the service with
+    /// `profiles` to which the value belongs.
+    fn search(&mut self, value: &Value, base: &str, optional: Option<&str>) {
         variables::names(value.as_str().unwrap_or_default())
-            .for_each(|name| self.note_variable(name));
+            .for_each(|name| self.note_variable(name, optional));
         value
             .as_sequence()
             .into_iter()
             .flatten()
-            .for_each(|item| self.search(item, base));
+            .for_each(|item| self.search(item, base, optional));
         for (key, value) in pairs(value) {
             if key == "env_file" {
                 let files = self.input_files(value, base);
@@ -406,7 +423,7 @@ impl Reader<'_> {
                 let unset =
                     pairs(value).filter_map(|(name, value)| value.is_null().then_some(name));
                 for name in listed.chain(unset).filter(|name| is_name(name)) {
-                    self.note_variable(&name);
+                    self.note_variable(&name, optional);
                 }
             } else if key == "extends" {
                 let own = self.found.services.len();
@@ -417,12 +434,20 @@ impl Reader<'_> {
             } else if value["condition"].as_str() == Some("service_completed_successfully") {
                 self.jobs.push(key);
             }
-            self.search(value, base);
+            self.search(value, base, optional);
         }
     }
 
-    fn note_variable(&mut self, name: &str) {
-        self.found.used_variables.insert(name.to_owned());
+    fn note_variable(&mut self, name: &str, optional: Option<&str>) {
+        match optional {
+            Some(service) => self
+                .found
+                .profile_variables
+                .entry(name.to_owned())
+                .or_default()
+                .insert(service.to_owned()),
+            None => self.found.used_variables.insert(name.to_owned()),
+        };
         self.compare_with_shell(name);
     }
 
@@ -450,6 +475,11 @@ impl Reader<'_> {
             .filter_map(|text| self.scope.interpolate(text))
             .collect()
     }
+}
+
+fn extended_service(service: &Value) -> Option<String> {
+    let extends = &service["extends"];
+    yaml::word(extends.get("service").unwrap_or(extends))
 }
 
 fn directory_of(path: &str) -> String {

@@ -126,7 +126,7 @@ impl Comparison<'_> {
         if !self.is_required(input, local) {
             let is_new_gap = input.is_missing || (is_empty && input.previous_source.is_some());
             let what = format!("{service} mounts {title}, which is missing or empty on the host");
-            return (is_new_gap && input.access != Access::Data).then(|| {
+            return (is_new_gap && !is_filled_by_service(host, input)).then(|| {
                 Problem::warning(PART, what).fix(format!(
                     "if {service} needs files in it, create them on the host, and then restart \
                      {service}"
@@ -208,6 +208,17 @@ impl Comparison<'_> {
 
 fn all_inputs(hosts: &[Host]) -> impl Iterator<Item = &Input> {
     hosts.iter().flat_map(|host| &host.report.inputs)
+}
+
+/// Whether an input is or lies in a mount in which a service of the host stores files.
+fn is_filled_by_service(host: &Host, input: &Input) -> bool {
+    let mut written = host
+        .report
+        .inputs
+        .iter()
+        .filter(|other| other.access == Access::Data);
+    input.access == Access::Data
+        || written.any(|other| Path::new(&input.mount.source).starts_with(&other.mount.source))
 }
 
 /// Whether a service already runs with an empty directory in place of an input.

@@ -3,7 +3,7 @@
 use compose::{
     files::{Manifest, git},
     options::Stage,
-    rules::FailedCheck,
+    rules::{Code, FailedCheck},
 };
 use problem::{Error, Problem};
 
@@ -188,6 +188,13 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
         host.report = report;
         for check in &mut host.report.failed_checks {
             check.problem.part.clone_from(&host.destination);
+            if check.id.code == Code::Separation {
+                // Both hosts report it, and only equal texts are printed once.
+                check.problem.what = check
+                    .problem
+                    .what
+                    .replace(&format!(" {}/", host.description.directory), " ./");
+            }
         }
         if host.description.revision < Revision::V0_7 {
             compat::upgrade_report(&mut host.report);

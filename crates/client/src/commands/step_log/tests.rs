@@ -53,7 +53,21 @@ fn run(board: Option<Board>, now: Instant) -> (StepLog, String) {
 fn pipe_gets_each_step_and_each_fact_once() {
     let now = Instant::now();
     let (log, printed) = run(None, now);
-    expect![[""]].assert_eq(&(printed + &text(log.last_lines(now, Outcome::Failure))));
+    expect![[r#"
+        one  ✓   0.8 s  api, web: build
+        one  · db stops before its new container starts, because it is stateful
+        one  ✓   1.0 s  api, web, 2 stand-ins: start
+        one  ! restart proxy
+        two  ! restart proxy
+        one  ✓   2.5 s  api, web: watch under calls
+        two  ✓   0.5 s  1 stand-in: start
+        two  ✓   2.5 s  web: watch under calls
+        two  ✗   3.0 s  worker: wait until healthy
+        two  ✓   0.5 s  worker: restore shop-worker-1
+        one  …   1.0 s  db: wait until healthy: it is paused
+        one  · api: no requests seen
+    "#]]
+    .assert_eq(&(printed + &text(log.last_lines(now, Outcome::Failure))));
 }
 
 #[test]
@@ -67,7 +81,41 @@ fn terminal_gets_one_line_per_service_and_host() {
         text(log.last_lines(later, Outcome::Failure)),
         text(log.last_lines(later, Outcome::Success)),
     ];
-    expect![[""]].assert_eq(&screens.join("\n"));
+    expect![[r#"
+        one  · db stops before its new container starts, because it is stateful
+        one  ! restart proxy
+        two  ! restart proxy
+
+        one  ✓   0.8 s  api, web: build
+        one  ✓   3.5 s  api: watch under calls
+        one  ✓   3.5 s  web: watch under calls
+        one  ✓   1.0 s  stand-ins: start
+        two  ✓   0.5 s  stand-ins: start
+        two  ✓   2.5 s  web: watch under calls
+        two  ✗   3.5 s  worker: wait until healthy
+        one  …   3.0 s  db: wait until healthy: it is paused
+
+        one  ✓   0.8 s  api, web: build
+        one  ✓   3.5 s  api: watch under calls
+        one  ✓   3.5 s  web: watch under calls
+        one  ✓   1.0 s  stand-ins: start
+        two  ✓   0.5 s  stand-ins: start
+        two  ✓   2.5 s  web: watch under calls
+        two  ✗   3.5 s  worker: wait until healthy
+        one  ✗   3.0 s  db: wait until healthy: it is paused
+        one  · api: no requests seen
+
+        one  ✓   0.8 s  api, web: build
+        one  ✓   3.5 s  api: done
+        one  ✓   3.5 s  web: done
+        one  ✓   1.0 s  stand-ins: start
+        two  ✓   0.5 s  stand-ins: start
+        two  ✓   2.5 s  web: watch under calls
+        two  ✓   3.5 s  worker: done
+        one  ✓   3.0 s  db: wait until healthy: it is paused
+        one  · api: no requests seen
+    "#]]
+    .assert_eq(&screens.join("\n"));
 }
 
 #[test]
@@ -78,7 +126,12 @@ fn low_terminal_keeps_what_is_running() {
         log.take("two", "… files: uploading 3 files (151.0 MB)", now),
         None
     );
-    expect![[""]].assert_eq(&text(log.board.unwrap().lines(now, 3)));
+    expect![[r#"
+        two  ✗   3.5 s  worker: wait until healthy
+        one  …   1.0 s  db: wait until healthy: it is paused
+        two  … files: uploading 3 files (151.0 MB)
+    "#]]
+    .assert_eq(&text(log.board.unwrap().lines(now, 3)));
 }
 
 #[test]

@@ -168,7 +168,10 @@ fn reader_of_moving_data_gets_no_copy_and_starts_after_the_move() {
     hosts[1].work.actions.push(("proxy".into(), Action::Start));
     let plan = data_plan(&hosts, true);
     let steps = schedule::steps(&hosts, &plan.moves, &UpOptions::default());
-    assert!(matches!(steps[0], RunStep::Move(_)), "{steps:?}");
+    let [RunStep::Release(preparation), RunStep::Move(_), ..] = &steps[..] else {
+        panic!("{steps:?}");
+    };
+    assert_eq!(preparation[0].1.subjects, [""; 0]);
     assert_eq!(plan.copies, []);
     assert_eq!(all_problems(plan), []);
 }

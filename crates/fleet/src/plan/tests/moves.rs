@@ -1,5 +1,7 @@
 use problem::Error;
 
+use compose::options::StageKind;
+
 use super::*;
 use crate::{
     messages::{Container, Digest, Extent, PlannedBackup, Revision, ServiceImage},
@@ -180,7 +182,11 @@ fn titles(steps: &[RunStep]) -> String {
         RunStep::Copy(_) => "copy".to_owned(),
         RunStep::Move(planned) => format!("Move {}", planned.services.join(" ")),
         RunStep::Release(stages) => {
-            format!("{:?} {}", stages[0].1.kind, stages[0].1.subjects.join(" "))
+            let stage = &stages[0].1;
+            match (stage.kind, &stage.subjects[..]) {
+                (StageKind::Start, []) => format!("Prepare for {}", stage.arriving.join(" ")),
+                (kind, subjects) => format!("{kind:?} {}", subjects.join(" ")),
+            }
         }
     });
     Vec::from_iter(titles).join(", ")
@@ -190,7 +196,8 @@ fn titles(steps: &[RunStep]) -> String {
 fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host_changes() {
     assert_eq!(
         titles(&two_moves(false).1),
-        "Move db, Start db, Check db, Move queue, Start queue, Check queue, Release web, Remove "
+        "Prepare for db queue, Move db, Start db, Check db, Move queue, Start queue, Check queue, \
+         Release web, Remove "
     );
 }
 
@@ -198,7 +205,8 @@ fn each_service_is_down_only_for_its_own_copy_and_is_checked_before_its_old_host
 fn services_of_plain_compose_are_checked_once_all_their_callees_are_reachable() {
     assert_eq!(
         titles(&two_moves(true).1),
-        "Move db, Move queue, Start db queue, Release web, Check db queue, Remove "
+        "Prepare for db queue, Move db, Move queue, Start db queue, Release web, Check db queue, \
+         Remove "
     );
 }
 
@@ -215,10 +223,11 @@ fn failure_rolls_back_only_the_unconfirmed_moves() {
             stage.map_or_else(|| "unchanged".to_owned(), |stage| stage.services.join(" "))
         })
     };
-    assert_eq!(placements(false, 2), ["unchanged", ""]);
-    assert_eq!(placements(false, 5), ["queue", "db"]);
-    assert_eq!(placements(false, 6), ["unchanged"; 2]);
-    assert_eq!(placements(true, 4), ["db queue", ""]);
+    assert_eq!(placements(false, 0), ["unchanged"; 2]);
+    assert_eq!(placements(false, 3), ["unchanged", ""]);
+    assert_eq!(placements(false, 6), ["queue", "db"]);
+    assert_eq!(placements(false, 7), ["unchanged"; 2]);
+    assert_eq!(placements(true, 5), ["db queue", ""]);
 }
 
 #[test]
