@@ -428,9 +428,7 @@ fn blue_and_green_are_never_down_together() {
         );
         shop.types("V=first sidecar deploy blue green --watch 0s");
         let output = shop.types("V=second sidecar deploy --watch 0s");
-        let (before_green_stops, _) = output
-            .split_once("green stops before its new container starts")
-            .unwrap();
+        let (before_green_stops, _) = output.split_once("green: stop").unwrap();
         assert_says(before_green_stops, &["blue: wait until all hosts route"]);
         assert_says(
             &shop.types("busybox wget -qO- http://127.0.0.1:8082/"),

@@ -82,7 +82,7 @@ fn no_acknowledged_write_is_lost_although_the_move_is_killed_at_each_step() {
         // A kill may come too late for its step, and then the next run begins with a later one.
         for text in [
             r"compare the checksums\|db.*: start",
-            r"its home; the old data\|db.*: start\|db: wait",
+            r"its home\|db.*: start\|db: wait",
             r"db.*: start\|db: wait\|SERVICE",
         ] {
             kill_at(shop, text);

@@ -25,7 +25,12 @@ pub(super) fn up_while(
     let output_with = |text| {
         shop.types(&format!("timeout 120 sh -c 'until grep -q \"{text}\" ../output; do sleep 0.1; done' || true; cat ../output"))
     };
-    assert_says(&output_with(text), &[text]);
+    let output = output_with(text);
+    assert!(
+        shop.attempts(&format!("grep -q \"{text}\" ../output"))
+            .is_ok(),
+        "no {text:?} in:\n{output}"
+    );
     act();
     output_with("^over")
 }
@@ -54,7 +59,7 @@ fn late_crash_and_ctrl_c_roll_back_and_status_shows_what_is_left() {
     shows(&["no problems found"]);
 
     write("2");
-    let output = up_while(shop, "--watch 8s", "two  ! worker stops before", || {
+    let output = up_while(shop, "--watch 8s", "two .* worker: stop", || {
         hosts[0].types("docker kill shop-worker-1");
     });
     assert_says(

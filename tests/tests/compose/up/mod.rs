@@ -10,6 +10,7 @@ mod inputs;
 mod lifecycle;
 mod moves;
 mod order;
+mod output;
 mod pipeline;
 mod plain_compose;
 mod secrets;
@@ -17,6 +18,7 @@ mod sequences;
 mod shop;
 mod ssh;
 mod versions;
+mod work;
 mod workers;
 
 use blackbox::{Laptop, Release};
