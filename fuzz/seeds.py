@@ -17,12 +17,12 @@ CRATES = pathlib.Path(__file__).resolve().parents[1] / "crates"
 
 def vectors():
     """(is a stream, bytes) of every recording."""
-    for path in sorted((CRATES / "memberlist/tests/vectors").glob("*/*.json")):
+    for path in sorted((CRATES / "gossip/memberlist/tests/vectors").glob("*/*.json")):
         for vector in json.loads(path.read_text())["vectors"]:
             for field in vector.keys() & {"hex", "client_hex", "server_hex"}:
                 stream = vector["description"].startswith("TCP") or field != "hex"
                 yield stream, bytes.fromhex(vector[field])
-    for line in (CRATES / "memberlist/tests/vectors/constructed.txt").read_text().splitlines():
+    for line in (CRATES / "gossip/memberlist/tests/vectors/constructed.txt").read_text().splitlines():
         if not line.startswith("#"):
             name, data = line.split(" ")
             yield "push" in name or "stream" in name, bytes.fromhex(data)
@@ -42,14 +42,14 @@ def records():
             for child in value:
                 yield from inside(child)
 
-    for path in sorted((CRATES / "catalog/tests/vectors/http").glob("*.json")):
+    for path in sorted((CRATES / "base/catalog/tests/vectors/http").glob("*.json")):
         for text in inside(json.loads(path.read_text())):
             yield text
             yield b"[" + text + b"]"
 
 
 def templates():
-    for path in sorted((CRATES / "gotemplate/tests/vectors").glob("*.json")):
+    for path in sorted((CRATES / "base/gotemplate/tests/vectors").glob("*.json")):
         for case in json.loads(path.read_text())["cases"]:
             yield case["template"].encode()
 

@@ -48,8 +48,8 @@ use tokio::{
 };
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
-const CERTIFICATE: &[u8] = include_bytes!("../../net/tests/vectors/tls/localhost.der");
-const KEY: &[u8] = include_bytes!("../../net/tests/vectors/tls/localhost.key.der");
+const CERTIFICATE: &[u8] = include_bytes!("../../base/net/tests/vectors/tls/localhost.der");
+const KEY: &[u8] = include_bytes!("../../base/net/tests/vectors/tls/localhost.key.der");
 /// Length of the parts to search for, in bytes, and the distance between them, which covers each alignment in base64.
 const PART_BYTES: usize = 12;
 const PART_DISTANCE: usize = 4;

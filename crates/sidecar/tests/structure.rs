@@ -1,8 +1,10 @@
-//! Checks of the sources: no unexplained import cycles between modules.
+//! Checks of the sources: the folders of crates form layers, and modules have no unexplained import cycles.
 //!
 //! Each folder is a graph of its direct children, and a child includes everything below it. The folder's own file only
 //! assembles the children, so it is no node. A name that it re-exports counts for the child that defines the name.
 //! Cargo prevents cycles between crates.
+
+mod workspace;
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -18,7 +20,7 @@ const ACCEPTED_CYCLES: &[(&str, &str)] = &[
          snapshot, and departed hosts decode their records with that JSON.",
     ),
     (
-        "control/haproxy: counters reconciliation runtime",
+        "drivers/haproxy: counters reconciliation runtime",
         "A mode reads the counters before a reload, and the counters need the pools and the worker of runtime mode.",
     ),
     (
@@ -145,14 +147,19 @@ fn without_tests_and_comments(text: &str) -> String {
     code.join("\n")
 }
 
-fn read_modules(crates: &Path) -> Modules {
+fn read_modules() -> Modules {
     let mut files = Vec::new();
-    for entry in fs::read_dir(crates).expect("the crates").flatten() {
-        sources(&entry.path().join("src"), &["tests", "fuzz"], &mut files);
+    for directory in workspace::crates() {
+        let mut own = Vec::new();
+        sources(&directory.join("src"), &["tests", "fuzz"], &mut own);
+        files.extend(
+            own.into_iter()
+                .map(|file| (directory.with_file_name(""), file)),
+        );
     }
     let mut modules = Modules::new();
-    for file in files {
-        let inside = file.strip_prefix(crates).expect("it is inside");
+    for (area, file) in files {
+        let inside = file.strip_prefix(area).expect("it is inside");
         let name: Segments = inside
             .with_extension("")
             .iter()
@@ -263,8 +270,33 @@ fn describe(graph: &Graph, members: &[&str]) -> String {
 }
 
 #[test]
+fn crates_depend_only_on_their_own_area_and_earlier_ones() {
+    let crates = workspace::crates();
+    let layer = |directory: &Path| {
+        let mut areas = workspace::AREAS.iter();
+        let position = areas.position(|area| directory.with_file_name("").ends_with(area));
+        position.unwrap_or(workspace::AREAS.len())
+    };
+    let mut dependencies = 0;
+    for user in &crates {
+        let manifest = fs::read_to_string(user.join("Cargo.toml")).expect("a manifest");
+        for name in manifest
+            .lines()
+            .filter(|line| line.contains("workspace"))
+            .filter_map(|line| line.split(['.', ' ']).next())
+        {
+            if let Some(used) = crates.iter().find(|directory| directory.ends_with(name)) {
+                dependencies += 1;
+                assert!(layer(used) <= layer(user), "{user:?} depends on {used:?}");
+            }
+        }
+    }
+    assert!(dependencies > 100, "{dependencies} dependencies");
+}
+
+#[test]
 fn import_cycles_are_the_accepted_ones() {
-    let modules = read_modules(&Path::new(env!("CARGO_MANIFEST_DIR")).join(".."));
+    let modules = read_modules();
     assert!(modules.len() > 400, "{} modules", modules.len());
     let mut unseen: BTreeSet<&str> = ACCEPTED_CYCLES.iter().map(|(cycle, _)| *cycle).collect();
     let mut faults = Vec::new();

@@ -1,15 +1,9 @@
 //! Checks that `docs/guides/troubleshooting.md` lists symptoms, and repeats no text of a problem or a log line: those would
 //! differ after the next change of the program.
 
-use std::{
-    collections::BTreeSet,
-    fs,
-    path::{Path, PathBuf},
-};
+mod workspace;
 
-fn crates() -> PathBuf {
-    Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
-}
+use std::{collections::BTreeSet, fs, path::Path};
 
 fn read(path: &Path) -> String {
     fs::read_to_string(path).unwrap_or_else(|error| panic!("{}: {error}", path.display()))
@@ -113,8 +107,8 @@ fn beginning(message: &str) -> String {
 #[test]
 fn page_repeats_no_message() {
     let mut code = Vec::new();
-    for entry in fs::read_dir(crates()).expect("the crates").flatten() {
-        sources(&entry.path().join("src"), &mut code);
+    for directory in workspace::crates() {
+        sources(&directory.join("src"), &mut code);
     }
     let calls = ["warn!(", "error!(", "let what = format!("];
     let texts = code
@@ -122,7 +116,8 @@ fn page_repeats_no_message() {
         .flat_map(|code| calls.into_iter().flat_map(|call| messages(code, call)));
     let texts: BTreeSet<String> = texts.map(|text| beginning(&text)).collect();
     assert!(texts.len() > 50, "too few messages are found: {texts:#?}");
-    let page = read(&crates().join("../docs/guides/troubleshooting.md"));
+    let page =
+        read(&Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs/guides/troubleshooting.md"));
     let is_repeated = |text: &&String| text.split(' ').count() > 2 && page.contains(*text);
     assert_eq!(Vec::from_iter(texts.iter().filter(is_repeated)), [""; 0]);
 }

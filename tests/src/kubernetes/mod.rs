@@ -4,7 +4,7 @@
 //! It stores pods, Services and nodes, and can require a token and permissions. The test alone decides about the objects:
 //! there is no scheduler, and no port is open unless the test opens it.
 
-#[path = "../../../crates/discovery/src/kubernetes/test_recordings.rs"]
+#[path = "../../../crates/services/discovery/src/kubernetes/test_recordings.rs"]
 mod recordings;
 mod rules;
 mod server;

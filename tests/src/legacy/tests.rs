@@ -15,7 +15,7 @@ fn unhex(hex: &str) -> Vec<u8> {
 /// Messages recorded from Go Sidecar, in the test vectors of the `memberlist` crate.
 fn recorded(kind: &str) -> Vec<serde_json::Value> {
     let path = format!(
-        "{}/../crates/memberlist/tests/vectors/sidecar/{kind}.json",
+        "{}/../crates/gossip/memberlist/tests/vectors/sidecar/{kind}.json",
         env!("CARGO_MANIFEST_DIR")
     );
     let bytes = std::fs::read(&path).unwrap_or_else(|error| panic!("{path}: {error}"));

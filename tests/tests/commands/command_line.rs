@@ -1,5 +1,5 @@
 //! The operator's commands with real agents: output, exit codes, and escaping of untrusted text for the terminal. The
-//! texts have their cases in `crates/client/src/commands` and `crates/api/src/explain`.
+//! texts have their cases in `crates/app/cli/src/commands` and `crates/app/api/src/explain`.
 
 use std::{cell::Cell, net::Ipv4Addr};
 

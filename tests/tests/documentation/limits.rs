@@ -6,83 +6,83 @@ use blackbox::{Page, project};
 
 /// Subject of each row, source file below `crates`, and name of the constant or field with the limit.
 const BOUNDS: &str = "\
-hosts | memberlist/src/node/config.rs members_max
-name of a host | memberlist/src/node/config.rs NAME_BYTES_MAX
-name of the cluster | memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX
-gossip keys | memberlist/src/wire/limits.rs KEYS_MAX
-open invitations | keys/src/roster.rs INVITATIONS_MAX
-invited guests | keys/src/roster.rs GUESTS_MAX
-guests at one member | guest/src/server.rs CONNECTIONS_MAX
-expulsions | keys/src/roster.rs EXPULSIONS_MAX
-services with a [home](../guides/databases.md) | catalog/src/homes.rs HOMES_MAX
-record timestamp ahead of cluster time | catalog/src/state.rs FUTURE_STAMP_MAX
-age of a Go Sidecar's record | catalog/src/entry.rs LIFESPAN
-the same while draining | catalog/src/entry.rs DRAINING_LIFESPAN
-age of a tombstone | catalog/src/entry.rs TOMBSTONE_LIFESPAN
-tombstones of one host | catalog/src/state.rs TOMBSTONES_MAX
-time since a host died or left | catalog/src/departed.rs DEPARTED_LIFESPAN
-hosts that died or left | catalog/src/departed.rs DEPARTED_MAX
-instances of a dead host | catalog/src/departed.rs INSTANCES_MAX
-instances of one host | catalog/src/load.rs HOST_INSTANCES_MAX
-instance ports per host | catalog/src/load.rs HOST_PORTS_MAX
-name, image or other text | catalog/src/service.rs TEXT_BYTES_MAX
-ports of an instance | catalog/src/service.rs PORTS_MAX
-size of the static file | discovery/src/static_file.rs FILE_BYTES_MAX
-entries of the static file | discovery/src/static_file/schema.rs TARGETS_MAX
-static ports with another `Hostname` | catalog/src/load.rs HOST_PORTS_MAX
-argument of a static check | discovery/src/static_file/schema.rs ARGS_BYTES_MAX
-value of a `HealthCheck…` label | discovery/src/docker/labels.rs CHECK_BYTES_MAX
-header fields of a check | health/src/check/kinds.rs HEADERS_MAX
-response head of a check | net/src/http_client.rs HEAD_BYTES_MAX
-response body of a check | net/src/http_client.rs BODY_BYTES_MAX
-output of a check's command | host/src/programs/command.rs OUTPUT_BYTES_MAX
-template size | gotemplate/src/lib.rs SOURCE_BYTES_MAX
-Docker's list of containers | docker/src/client.rs LISTING_BYTES_MAX
-labelled pods | discovery/src/kubernetes/store.rs OBJECTS_MAX
-webhooks | api/src/webhooks/mod.rs LISTENERS_MAX
-clients, if [open files](#open-files) suffice | proxy/src/builtin/limits/mod.rs connections_max
-HTTP header size | proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
-HTTP header fields | proxy/src/builtin/http/head_error.rs FIELDS_MAX
-streams of an HTTP/2 connection | proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
-time to send request headers | proxy/src/builtin/limits/mod.rs client_timeout
-idle time between requests | proxy/src/builtin/limits/mod.rs idle_timeout
-pause of an upload after a successful response | proxy/src/builtin/limits/mod.rs idle_timeout
-pause of an upload after any other response | proxy/src/builtin/http/mod.rs LINGER_MAX
-the same over HTTP/2, after a status of 400 or more | proxy/src/builtin/http/h2/client.rs STOP_TIMEOUT
-queued access log lines | proxy/src/builtin/access_log.rs LINES_MAX
-UDP session without a datagram | proxy/src/builtin/udp.rs IDLE_TIMEOUT
-the same after only one datagram | proxy/src/builtin/udp.rs IDLE_TIMEOUT_SINGLE
-datagrams waiting in a socket | proxy/src/builtin/udp.rs SOCKET_BUFFER_BYTES
-HAProxy, runtime mode: pools of each kind | control/src/haproxy/settings.rs MAX
-HAProxy, runtime mode: connections | control/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
-HAProxy, classic mode: time for a command | control/src/haproxy/command.rs COMMAND_TIMEOUT
-kernel: services | control/src/kernel/tables.rs SERVICES_MAX
-kernel: endpoints | control/src/kernel/tables.rs ENDPOINTS_MAX
-kernel: slots per service (sum of its weights in lowest terms) | control/src/kernel/round_robin.rs TURNS_MAX
-connected Envoys | control/src/envoy/server.rs STREAMS_MAX
-connections | api/src/http/limits.rs CONNECTIONS_MAX
-event streams | api/src/http/limits.rs WATCHERS_MAX
-changes kept for streams and webhooks | api/src/http/v2/event_log.rs CHANGES_MAX
-request head | api/src/http/connection.rs BUFFER_BYTES_MAX
-request header fields | api/src/http/connection.rs HEADERS_MAX
-request body | api/src/http/request_body.rs BODY_BYTES_MAX
-time to send headers, or between requests | api/src/http/connection.rs HEAD_TIMEOUT
-time that a client leaves a response unread | api/src/http/connection.rs WRITE_TIMEOUT
-tokens | api/src/api_tokens.rs TOKENS_MAX
-`wait` of a drain | api/src/http/commands.rs WAIT_MAX
-`timeout` of a drain | api/src/http/commands.rs DRAIN_TIMEOUT_MAX
-`timeout` of a wait | api/src/http/v2/wait.rs TIMEOUT_MAX
-instances that `wait` tracks | api/src/http/v2/wait.rs INSTANCES_MAX
-document that a command reads | client/src/api_client/agent.rs DOCUMENT_BYTES_MAX
-endpoints of the built-in proxy in `/metrics` | api/src/metrics/plane.rs ENDPOINTS_MAX
-services in `/metrics` | api/src/metrics/outages.rs SERVICES_MAX
-duration of a profile | api/src/http/profile.rs SECONDS_MAX
-events in the history | history/src/store.rs EVENTS_MAX
-UDP answer | dns/src/answer.rs DATAGRAM_BYTES_MAX
-long UDP answers to another host, per second | dns/src/rate_limit.rs BYTES_PER_SECOND
-records in an answer | dns/src/answer.rs RECORDS_MAX
-TCP connections | dns/src/streams.rs CONNECTIONS_MAX
-name of a service | dns/src/names.rs LABEL_BYTES_MAX
+hosts | gossip/memberlist/src/node/config.rs members_max
+name of a host | gossip/memberlist/src/node/config.rs NAME_BYTES_MAX
+name of the cluster | gossip/memberlist/src/node/config.rs CLUSTER_NAME_BYTES_MAX
+gossip keys | gossip/memberlist/src/wire/limits.rs KEYS_MAX
+open invitations | gossip/keys/src/roster.rs INVITATIONS_MAX
+invited guests | gossip/keys/src/roster.rs GUESTS_MAX
+guests at one member | gossip/guest/src/server.rs CONNECTIONS_MAX
+expulsions | gossip/keys/src/roster.rs EXPULSIONS_MAX
+services with a [home](../guides/databases.md) | base/catalog/src/homes.rs HOMES_MAX
+record timestamp ahead of cluster time | base/catalog/src/state.rs FUTURE_STAMP_MAX
+age of a Go Sidecar's record | base/catalog/src/entry.rs LIFESPAN
+the same while draining | base/catalog/src/entry.rs DRAINING_LIFESPAN
+age of a tombstone | base/catalog/src/entry.rs TOMBSTONE_LIFESPAN
+tombstones of one host | base/catalog/src/state.rs TOMBSTONES_MAX
+time since a host died or left | base/catalog/src/departed.rs DEPARTED_LIFESPAN
+hosts that died or left | base/catalog/src/departed.rs DEPARTED_MAX
+instances of a dead host | base/catalog/src/departed.rs INSTANCES_MAX
+instances of one host | base/catalog/src/load.rs HOST_INSTANCES_MAX
+instance ports per host | base/catalog/src/load.rs HOST_PORTS_MAX
+name, image or other text | base/catalog/src/service.rs TEXT_BYTES_MAX
+ports of an instance | base/catalog/src/service.rs PORTS_MAX
+size of the static file | services/discovery/src/static_file.rs FILE_BYTES_MAX
+entries of the static file | services/discovery/src/static_file/schema.rs TARGETS_MAX
+static ports with another `Hostname` | base/catalog/src/load.rs HOST_PORTS_MAX
+argument of a static check | services/discovery/src/static_file/schema.rs ARGS_BYTES_MAX
+value of a `HealthCheck…` label | services/discovery/src/docker/labels.rs CHECK_BYTES_MAX
+header fields of a check | services/health/src/check/kinds.rs HEADERS_MAX
+response head of a check | base/net/src/http_client.rs HEAD_BYTES_MAX
+response body of a check | base/net/src/http_client.rs BODY_BYTES_MAX
+output of a check's command | base/sys/src/programs/command.rs OUTPUT_BYTES_MAX
+template size | base/gotemplate/src/lib.rs SOURCE_BYTES_MAX
+Docker's list of containers | base/docker/src/client.rs LISTING_BYTES_MAX
+labelled pods | services/discovery/src/kubernetes/store.rs OBJECTS_MAX
+webhooks | app/api/src/webhooks/mod.rs LISTENERS_MAX
+clients, if [open files](#open-files) suffice | dataplane/proxy/src/builtin/limits/mod.rs connections_max
+HTTP header size | dataplane/proxy/src/builtin/http/mod.rs HEAD_BYTES_MAX
+HTTP header fields | dataplane/proxy/src/builtin/http/head_error.rs FIELDS_MAX
+streams of an HTTP/2 connection | dataplane/proxy/src/builtin/http/h2/mod.rs STREAMS_MAX
+time to send request headers | dataplane/proxy/src/builtin/limits/mod.rs client_timeout
+idle time between requests | dataplane/proxy/src/builtin/limits/mod.rs idle_timeout
+pause of an upload after a successful response | dataplane/proxy/src/builtin/limits/mod.rs idle_timeout
+pause of an upload after any other response | dataplane/proxy/src/builtin/http/mod.rs LINGER_MAX
+the same over HTTP/2, after a status of 400 or more | dataplane/proxy/src/builtin/http/h2/client.rs STOP_TIMEOUT
+queued access log lines | dataplane/proxy/src/builtin/access_log.rs LINES_MAX
+UDP session without a datagram | dataplane/proxy/src/builtin/udp.rs IDLE_TIMEOUT
+the same after only one datagram | dataplane/proxy/src/builtin/udp.rs IDLE_TIMEOUT_SINGLE
+datagrams waiting in a socket | dataplane/proxy/src/builtin/udp.rs SOCKET_BUFFER_BYTES
+HAProxy, runtime mode: pools of each kind | dataplane/drivers/src/haproxy/settings.rs MAX
+HAProxy, runtime mode: connections | dataplane/drivers/src/haproxy/runtime/layout.rs CONNECTIONS_MAX
+HAProxy, classic mode: time for a command | dataplane/drivers/src/haproxy/command.rs COMMAND_TIMEOUT
+kernel: services | dataplane/drivers/src/kernel/tables.rs SERVICES_MAX
+kernel: endpoints | dataplane/drivers/src/kernel/tables.rs ENDPOINTS_MAX
+kernel: slots per service (sum of its weights in lowest terms) | dataplane/drivers/src/kernel/round_robin.rs TURNS_MAX
+connected Envoys | dataplane/drivers/src/envoy/server.rs STREAMS_MAX
+connections | app/api/src/http/limits.rs CONNECTIONS_MAX
+event streams | app/api/src/http/limits.rs WATCHERS_MAX
+changes kept for streams and webhooks | app/api/src/http/v2/event_log.rs CHANGES_MAX
+request head | app/api/src/http/connection.rs BUFFER_BYTES_MAX
+request header fields | app/api/src/http/connection.rs HEADERS_MAX
+request body | app/api/src/http/request_body.rs BODY_BYTES_MAX
+time to send headers, or between requests | app/api/src/http/connection.rs HEAD_TIMEOUT
+time that a client leaves a response unread | app/api/src/http/connection.rs WRITE_TIMEOUT
+tokens | app/api/src/api_tokens.rs TOKENS_MAX
+`wait` of a drain | app/api/src/http/commands.rs WAIT_MAX
+`timeout` of a drain | app/api/src/http/commands.rs DRAIN_TIMEOUT_MAX
+`timeout` of a wait | app/api/src/http/v2/wait.rs TIMEOUT_MAX
+instances that `wait` tracks | app/api/src/http/v2/wait.rs INSTANCES_MAX
+document that a command reads | app/cli/src/api_client/agent.rs DOCUMENT_BYTES_MAX
+endpoints of the built-in proxy in `/metrics` | app/api/src/metrics/plane.rs ENDPOINTS_MAX
+services in `/metrics` | app/api/src/metrics/outages.rs SERVICES_MAX
+duration of a profile | app/api/src/http/profile.rs SECONDS_MAX
+events in the history | gossip/history/src/store.rs EVENTS_MAX
+UDP answer | dataplane/dns/src/answer.rs DATAGRAM_BYTES_MAX
+long UDP answers to another host, per second | dataplane/dns/src/rate_limit.rs BYTES_PER_SECOND
+records in an answer | dataplane/dns/src/answer.rs RECORDS_MAX
+TCP connections | dataplane/dns/src/streams.rs CONNECTIONS_MAX
+name of a service | dataplane/dns/src/names.rs LABEL_BYTES_MAX
 ";
 
 /// A value in the source: a number, or a time in milliseconds.

@@ -213,8 +213,11 @@ fn links_resolve() {
 
 #[test]
 fn every_variable_is_known_to_the_program() {
-    let sources = ["config/src/variables.rs", "haproxy-api/src/settings.rs"]
-        .map(|name| fs::read_to_string(project().join("crates").join(name)).expect(name));
+    let sources = [
+        "app/config/src/variables.rs",
+        "app/haproxy-api/src/settings.rs",
+    ]
+    .map(|name| fs::read_to_string(project().join("crates").join(name)).expect(name));
     let sources = sources.concat();
     for page in Page::all() {
         let is_part =

@@ -27,7 +27,7 @@ const SCRIPTED: &str = r#"
 "#;
 
 pub(super) fn services_are_down_as_the_table_says(site: &Site) {
-    let table = include_str!("../../../crates/api/tests/vectors/conditions.txt");
+    let table = include_str!("../../../crates/app/api/tests/vectors/conditions.txt");
     let lines = table.lines().filter(|line| !line.starts_with('#'));
     let rows = Vec::from_iter(lines.map(|line| Vec::from_iter(line.split_whitespace())));
     let having = |condition| {

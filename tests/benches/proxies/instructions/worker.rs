@@ -1,7 +1,7 @@
 //! Moves the built-in proxy under callgrind.
 //!
 //! An agent starts its proxy as `/proc/self/exe`, which valgrind cannot follow, and it replaces a proxy of another binary. So the
-//! bench kills the agent and takes its role, with the messages that all versions share (`crates/control/src/worker/`).
+//! bench kills the agent and takes its role, with the messages that all versions share (`crates/dataplane/drivers/src/worker/`).
 
 use std::{
     fs,

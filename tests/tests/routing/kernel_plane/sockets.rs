@@ -277,8 +277,14 @@ fn checked_in_programs_match_their_source() {
     require("clang-14");
     require("llvm-objcopy-14");
     let crates = Path::new(env!("CARGO_MANIFEST_DIR")).join("../crates");
-    let (script, dir) = (crates.join("proxy/build-bpf"), tempfile::tempdir().unwrap());
-    for module in ["control/src/kernel", "proxy/src/steering"] {
+    let (script, dir) = (
+        crates.join("dataplane/proxy/build-bpf"),
+        tempfile::tempdir().unwrap(),
+    );
+    for module in [
+        "dataplane/drivers/src/kernel",
+        "dataplane/proxy/src/steering",
+    ] {
         let module = crates.join(module);
         let built = dir.path().join("program.o");
         let output = Command::new(&script).arg(&module).arg(&built).output();

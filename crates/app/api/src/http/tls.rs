@@ -1,0 +1,180 @@
+//! TLS for the API, with a certificate and key from files, which are read again when they change.
+//!
+//! An invalid pair changes nothing: the two files are often renewed one after the other, and the next check finds both.
+//! Before the first valid pair all connections are refused; plain text would be worse.
+
+use std::{
+    path::{Path, PathBuf},
+    sync::Arc,
+    time::Duration,
+};
+
+use problem::{Problem, Reporter};
+use rustls::{ServerConfig, crypto::ring};
+use tokio::{
+    io::{AsyncReadExt as _, AsyncWriteExt as _},
+    net::TcpStream,
+    sync::watch,
+};
+use tokio_rustls::{TlsAcceptor, server::TlsStream};
+use tracing::{debug, info};
+
+use host::files::{file_watcher::FileWatcher, user_file};
+use net::pem::{self, PemError};
+
+/// A certificate and its key, as PEM files.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct TlsFiles {
+    /// `SIDECAR_API_TLS_CERT`: the certificate, and the intermediate certificates.
+    pub certificate: PathBuf,
+    /// `SIDECAR_API_TLS_KEY`.
+    pub key: PathBuf,
+}
+
+/// Largest accepted file, in bytes.
+const FILE_BYTES_MAX: u64 = 1 << 20;
+/// Timeout for a TLS handshake.
+const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
+/// First byte of a TLS handshake.
+const HANDSHAKE_BYTE: u8 = 22;
+/// Answer to a client that does not begin a TLS handshake.
+const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\n\
+    Connection: close\r\nContent-Length: 86\r\n\r\n\
+    {\"message\":\"this port requires TLS: use https:// instead of http://\",\"status\":\"error\"}";
+
+/// Encrypts accepted connections.
+#[derive(Debug, Clone)]
+pub struct Tls {
+    config_rx: watch::Receiver<Option<Arc<ServerConfig>>>,
+}
+
+impl Tls {
+    /// Returns the acceptor, and the reloader that provides its certificate.
+    pub fn new() -> (Self, Reloader) {
+        let (config_tx, config_rx) = watch::channel(None);
+        (Self { config_rx }, Reloader { config_tx })
+    }
+
+    /// Performs the TLS handshake; `None` if it fails.
+    pub(super) async fn accept(&self, stream: TcpStream) -> Option<TlsStream<TcpStream>> {
+        let config = self.config_rx.borrow().clone()?;
+        let handshake = async {
+            let mut first = [0];
+            if stream.peek(&mut first).await.ok()? == 1 && first[0] != HANDSHAKE_BYTE {
+                let mut stream = stream;
+                // Read the request first: closing a socket with unread data resets it, and the client would lose the
+                // answer.
+                let _ = stream.read(&mut [0; 4096]).await;
+                // An error means that the client has disconnected.
+                let _ = stream.write_all(PLAINTEXT_RESPONSE).await;
+                let _ = stream.shutdown().await;
+                return None;
+            }
+            let accepted = TlsAcceptor::from(config).accept(stream).await;
+            accepted
+                .inspect_err(|error| debug!(%error, "TLS with an API client failed"))
+                .ok()
+        };
+        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+            .await
+            .ok()?
+    }
+}
+
+/// Reads the certificate files and provides the newest valid pair.
+#[derive(Debug)]
+pub struct Reloader {
+    config_tx: watch::Sender<Option<Arc<ServerConfig>>>,
+}
+
+impl Reloader {
+    /// Reads the files now, when they change, and on each reload.
+    pub async fn follow(self, files: TlsFiles, reloads_rx: watch::Receiver<u64>) {
+        let paths = [&files.certificate, &files.key];
+        let mut watcher = FileWatcher::new(&paths).reloaded_by(reloads_rx);
+        let mut reporter = Reporter::default();
+        loop {
+            watcher.changed().await;
+            let wanted = files.clone();
+            match host::task::blocking(move || load(&wanted)).await {
+                Ok(config) => {
+                    let is_first = self.config_tx.borrow().is_none();
+                    self.config_tx.send_replace(Some(Arc::new(config)));
+                    reporter.set(None);
+                    let certificate = files.certificate.display();
+                    if is_first {
+                        info!(%certificate, "the API uses TLS");
+                    } else {
+                        info!(%certificate, "API certificate reloaded");
+                    }
+                }
+                Err(error) => {
+                    let effect = if self.config_tx.borrow().is_some() {
+                        "the previous certificate stays in use"
+                    } else {
+                        "the API rejects all requests until it can be read; everything else works"
+                    };
+                    let problem =
+                        Problem::warning("api", "cannot load TLS for the API").because(error);
+                    let remedy =
+                        format!("correct SIDECAR_API_TLS_CERT and SIDECAR_API_TLS_KEY; {effect}");
+                    reporter.set([problem.fix(remedy)]);
+                }
+            }
+        }
+    }
+}
+
+/// Loads the certificate and key.
+///
+/// # Errors
+/// Names the invalid file and the reason. Contains no part of a key.
+fn load(files: &TlsFiles) -> Result<ServerConfig, String> {
+    let (certificate, key) = (&files.certificate, &files.key);
+    let chain = read(certificate, pem::certificates)?;
+    let parsed = read(key, pem::private_key)?;
+    let mut config = ServerConfig::builder_with_provider(Arc::new(ring::default_provider()))
+        .with_safe_default_protocol_versions()
+        .map_err(|error| error.to_string())?
+        .with_no_client_auth()
+        .with_single_cert(chain, parsed)
+        .map_err(|error| {
+            let (certificate, key) = (certificate.display(), key.display());
+            format!("{certificate} with {key}: {error}")
+        })?;
+    config.alpn_protocols = vec![b"http/1.1".to_vec()];
+    Ok(config)
+}
+
+fn read<T>(path: &Path, parse: impl Fn(&[u8]) -> Result<T, PemError>) -> Result<T, String> {
+    let text = user_file::read_pem(path, FILE_BYTES_MAX);
+    let text = text.map_err(|error| format!("{}: {error}", path.display()))?;
+    parse(text.as_bytes()).map_err(|error| format!("{}: {error}", path.display()))
+}
+
+#[cfg(test)]
+mod tests {
+    use std::fs;
+
+    use super::*;
+
+    #[test]
+    fn loads_pem_files_with_non_utf8_attributes() {
+        let directory = tempfile::tempdir().unwrap();
+        let write = |name: &str, label: &str, der: &[u8]| {
+            let path = directory.path().join(name);
+            let text = data_encoding::BASE64.encode(der);
+            let pem = format!("-----BEGIN {label}-----\n{text}\n-----END {label}-----\n");
+            let name = b"    friendlyName: Schl\xfcssel f\xfcr web\n";
+            fs::write(&path, [name, pem.as_bytes()].concat()).unwrap();
+            path
+        };
+        let certificate = include_bytes!("../../../../base/net/tests/vectors/tls/localhost.der");
+        let key = include_bytes!("../../../../base/net/tests/vectors/tls/localhost.key.der");
+        let files = TlsFiles {
+            certificate: write("web.crt", "CERTIFICATE", certificate),
+            key: write("web.key", "PRIVATE KEY", key),
+        };
+        assert_eq!(load(&files).err(), None);
+    }
+}

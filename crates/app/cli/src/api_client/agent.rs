@@ -1,0 +1,429 @@
+//! HTTP client for an agent's API: one connection per request, limits on every wait and every body, errors on one
+//! line.
+
+use std::{io, marker::PhantomData, time::Duration};
+
+use config::environment;
+use host::files::user_file;
+use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
+use net::{
+    api_beacon,
+    connector::{Deadline, DialError, Dialer},
+    http_client::{Answer, HttpClient, HttpError},
+    pem, percent_encoded,
+    resolver::Resolver,
+};
+use problem::{Code, Error, Exit, Problem};
+use rustls::pki_types::CertificateDer;
+use serde::de::DeserializeOwned;
+
+use super::{
+    address::{Connection, Place, Trust},
+    events::Subscription,
+};
+use crate::terminal::text::printable;
+
+/// Maximum length of a document. A document with 100,000 instances is half as long.
+const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
+/// Timeout for the connection and the response head; longer for commands that wait.
+const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// Timeout for the response body.
+const DOCUMENT_WITHIN: Duration = Duration::from_secs(30);
+/// Maximum number of bytes to read from an error response.
+const REFUSAL_BYTES_MAX: usize = 64 * 1024;
+/// Maximum size of a file with certificates, in bytes.
+const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
+
+/// Client of one agent.
+#[derive(Debug, Clone)]
+pub(crate) struct Agent {
+    /// Endpoint of the agent.
+    pub(crate) place: Place,
+    client: HttpClient,
+}
+
+enum Method {
+    Get,
+    /// With a JSON body, or none.
+    Post(Option<String>),
+}
+
+/// Response of an agent, which should be a `T`.
+#[derive(Debug)]
+pub(crate) struct Document<T> {
+    /// JSON, as received: with the keys that this version does not know.
+    pub(crate) text: String,
+    url: String,
+    content: PhantomData<T>,
+}
+
+impl<T: DeserializeOwned> Document<T> {
+    /// Deserialises the document.
+    pub(crate) fn read(&self) -> Result<T, Error> {
+        self.read_as()
+    }
+
+    /// Deserialises the document as another type, such as one that keeps all keys.
+    pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
+        host::json::decode(&self.text).map_err(|error| {
+            let problem = Problem::failed(
+                "agent",
+                format!("unexpected response from {}", self.url),
+            )
+            .because(error)
+            .fix(
+                "check that this address is a sidecar agent with the same version as this command",
+            );
+            problem.into()
+        })
+    }
+}
+
+impl Agent {
+    /// Returns the client for the agent that the flags or the environment of this process select.
+    pub(crate) fn of(connection: &Connection) -> Result<Self, Error> {
+        Self::at(connection.place(&environment(), &api_beacon::published())?)
+    }
+
+    pub(crate) fn at(place: Place) -> Result<Self, Error> {
+        let resolver = Resolver::default();
+        let dialer = match &place.trust {
+            Trust::System => Ok(Dialer::new(resolver)),
+            Trust::Authorities(path) => read_certificates(path)
+                .and_then(|all| Dialer::trusting(resolver, all))
+                .map_err(|reason| format!("--ca {}: {reason}", path.display())),
+            Trust::Certificate(path) => read_certificates(path)
+                .and_then(|mut all| Dialer::pinned(resolver, all.swap_remove(0)))
+                .map_err(|reason| format!("SIDECAR_API_TLS_CERT={}: {reason}", path.display())),
+        };
+        let dialer = dialer.map_err(Error::usage)?;
+        Ok(Self {
+            place,
+            client: HttpClient::new(dialer),
+        })
+    }
+
+    /// Subscribes to the changes after the one with this ID, or to new ones.
+    pub(crate) async fn changes(&self, after: Option<&str>) -> Result<Subscription, Error> {
+        let path = "/api/v2/events?topics=changes";
+        let after = after.and_then(|id| HeaderValue::from_str(id).ok());
+        let response = self
+            .request(path, Method::Get, after, Duration::ZERO)
+            .await?;
+        if response.status != 200 {
+            let problem = self.unexpected(path, "it did not return an event stream");
+            return Err(problem.into());
+        }
+        Ok(Subscription::new(response))
+    }
+
+    /// Sends a query.
+    pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Error> {
+        Ok(self.document(path, self.text(path, Method::Get, Duration::ZERO).await?))
+    }
+
+    /// Sends a query that the agent may answer up to `patience` later than others.
+    pub(super) async fn get_later<T>(
+        &self,
+        path: &str,
+        patience: Duration,
+    ) -> Result<Document<T>, Error> {
+        Ok(self.document(path, self.text(path, Method::Get, patience).await?))
+    }
+
+    /// Sends a command, with a timeout that is `patience` longer than that of a query.
+    pub(super) async fn command<T>(
+        &self,
+        path: &str,
+        patience: Duration,
+    ) -> Result<Document<T>, Error> {
+        self.post(path, None, patience).await
+    }
+
+    /// Like [`Agent::command`], with a JSON body.
+    pub(super) async fn post<T>(
+        &self,
+        path: &str,
+        json: Option<String>,
+        patience: Duration,
+    ) -> Result<Document<T>, Error> {
+        Ok(self.document(path, self.text(path, Method::Post(json), patience).await?))
+    }
+
+    fn document<T>(&self, path: &str, text: String) -> Document<T> {
+        Document {
+            text,
+            url: self.place.url(path),
+            content: PhantomData,
+        }
+    }
+
+    /// Returns the body of a successful response.
+    async fn text(&self, path: &str, method: Method, patience: Duration) -> Result<String, Error> {
+        let response = self.request(path, method, None, patience).await?;
+        self.body(response, DOCUMENT_BYTES_MAX, DOCUMENT_WITHIN)
+            .await
+    }
+
+    /// Returns the head of a successful response, or else the agent's reason.
+    async fn request(
+        &self,
+        path: &str,
+        method: Method,
+        last_event: Option<HeaderValue>,
+        patience: Duration,
+    ) -> Result<Answer, Error> {
+        let place = &self.place;
+        let mut headers = HeaderMap::new();
+        headers.extend(last_event.map(|id| (HeaderName::from_static("last-event-id"), id)));
+        headers.extend(place.token.clone().map(|token| (AUTHORIZATION, token)));
+        let (url, deadline) = (place.url(path), Deadline::after(ANSWER_WITHIN + patience));
+        let client = &self.client;
+        let (is_command, json) = match method {
+            Method::Get => (false, None),
+            Method::Post(json) => (true, json),
+        };
+        let response = client.open_directly(&url, is_command, json, headers, deadline);
+        let response = response.await.map_err(|error| self.unreachable(&error))?;
+        let status = response.status;
+        if (200..300).contains(&status) {
+            return Ok(response);
+        }
+        let refusal = self
+            .body(response, REFUSAL_BYTES_MAX, ANSWER_WITHIN)
+            .await?;
+        let mut problem = match (status, message(&refusal)) {
+            // The target does not exist, or does not permit the command now.
+            (404 | 409, Some(reason)) if is_command => Problem::failed("agent", reason),
+            (404 | 409, Some(reason)) => {
+                Problem::failed("agent", place.to_string()).because(reason)
+            }
+            (404 | 409, None) => self.unexpected(path, "no such path").fix(
+                "check that this address is a sidecar agent with the same version as this command",
+            ),
+            (401 | 403 | 421, reason) => {
+                let what = format!("the agent at {place} rejects the request");
+                let reason = reason.unwrap_or_else(|| format!("status {status}"));
+                let mut problem = Problem::failed("agent", what).because(reason);
+                if status == 403 && place.token.is_none() && !place.is_this_host() {
+                    problem = problem.fix(
+                        "pass the token with --token-file or SIDECAR_API_TOKEN, or run the command on that host",
+                    );
+                }
+                return Err(Error::new(Exit::Refused, problem));
+            }
+            (_, reason) => {
+                let reason = reason.as_deref().unwrap_or("no reason given");
+                self.unexpected(path, &format!("status {status}: {reason}"))
+            }
+        };
+        problem.code = match status {
+            404 => Some(Code::NotFound),
+            503 => Some(Code::Unavailable),
+            _ => None,
+        };
+        Err(problem.into())
+    }
+
+    async fn body(&self, head: Answer, limit: usize, time: Duration) -> Result<String, Error> {
+        let body = head.document(limit, Deadline::after(time)).await;
+        let body = body.map_err(|error| self.unreachable(&error))?;
+        Ok(String::from_utf8_lossy(&body).into_owned())
+    }
+
+    fn unexpected(&self, path: &str, reason: &str) -> Problem {
+        let (place, path) = (&self.place, path.split('?').next().unwrap_or(path));
+        let what = format!("the agent at {place} cannot answer {path}");
+        Problem::failed("agent", what).because(reason)
+    }
+
+    /// Returns an error with the address, the cause and a remedy.
+    fn unreachable(&self, error: &HttpError) -> Error {
+        let refused = match self.place.chosen_by {
+            None => {
+                "start the agent (`sudo systemctl start sidecar`), or select another one with --addr HOST[:PORT]"
+            }
+            Some(_) => {
+                "check that the agent is running on that host, and that \
+                 SIDECAR_HTTP_BIND allows remote connections"
+            }
+        };
+        let not_http = match self.place.scheme {
+            "https" => "check that this is the agent's API port",
+            _ => "check that this is the agent's API port, and add --tls if it uses TLS",
+        };
+        let (cause, remedy) = match error {
+            HttpError::Dial { cause, .. } => match cause {
+                DialError::Connect { cause, .. } => match cause.kind() {
+                    io::ErrorKind::ConnectionRefused => ("connection refused".to_owned(), refused),
+                    _ => (cause.to_string(), "check the address"),
+                },
+                DialError::Tls { .. } | DialError::TlsSetup { .. } => (
+                    cause.to_string(),
+                    "check that the agent uses TLS, and pass its CA certificate with --ca FILE",
+                ),
+                _ => (cause.to_string(), "check the address"),
+            },
+            HttpError::Late { late, .. } => (
+                late.to_string(),
+                "check that no firewall blocks the port, and that the host is not overloaded",
+            ),
+            HttpError::Answer { reason, .. } => (format!("no HTTP answer ({reason})"), not_http),
+            HttpError::OtherProtocol { .. } => {
+                ("no HTTP answer (another protocol)".to_owned(), not_http)
+            }
+            other => (other.to_string(), "check the address"),
+        };
+        let place = &self.place;
+        let others = Vec::from_iter(place.others.iter().map(ToString::to_string));
+        let remedy = match others.join(", ").as_str() {
+            "" => remedy.to_owned(),
+            others => format!("select an agent of this host with --addr: {others}"),
+        };
+        let problem = Problem::failed("agent", format!("cannot reach the agent at {place}"))
+            .coded(Code::AgentUnreachable);
+        Error::new(Exit::Unreachable, problem.because(cause).fix(remedy))
+    }
+}
+
+/// Returns a path with the parameters that have a value.
+pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
+    let mut url = path.to_owned();
+    for (name, value) in query {
+        let separator = if url == path { '?' } else { '&' };
+        url.extend(value.map(|value| format!("{separator}{name}={}", percent_encoded(value))));
+    }
+    url
+}
+
+/// Extracts the message of an error document as one printable line.
+fn message(document: &str) -> Option<String> {
+    let value: serde_json::Value = host::json::decode(document).ok()?;
+    Some(printable(value.get("message")?.as_str()?))
+}
+
+/// Reads the certificates of a PEM file, at least one.
+fn read_certificates(path: &std::path::Path) -> Result<Vec<CertificateDer<'static>>, String> {
+    let text = user_file::read_pem(path, CERTIFICATES_BYTES_MAX);
+    let text = text.map_err(|error| error.to_string())?;
+    pem::certificates(text.as_bytes()).map_err(|error| error.to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::api_client::scripted::{self, Script};
+
+    #[tokio::test]
+    async fn queries_and_commands_send_the_token() {
+        let (mut agent, mut heads_rx) = scripted::agent(Script::json("{}")).await;
+        agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
+        agent.get::<()>("/api/v2/hosts").await.unwrap();
+        agent.command::<()>("/drain", Duration::ZERO).await.unwrap();
+        for line in ["GET /api/v2/hosts HTTP/1.1\r\n", "POST /drain HTTP/1.1\r\n"] {
+            let head = heads_rx.recv().await.unwrap();
+            assert!(head.starts_with(line), "{head}");
+            assert!(head.contains("authorization: Bearer s3cret\r\n"), "{head}");
+        }
+    }
+
+    #[tokio::test]
+    async fn rejections_have_their_exit_code_and_an_escaped_message() {
+        let refusal =
+            |status| Script::status(status, r#"{"message":"no \u001b[31m","status":"error"}"#);
+        for (status, exit) in [(401, 4), (403, 4), (421, 4), (500, 1), (404, 1)] {
+            let (agent, _heads_rx) = scripted::agent(refusal(status)).await;
+            let failure = agent.get::<()>("/x").await.unwrap_err();
+            assert_eq!(failure.exit as u8, exit, "{failure}");
+            let text = failure.to_string();
+            assert!(text.contains(r"no \u{1b}[31m"), "{text}");
+            assert!(text.contains(&agent.place.to_string()), "{text}");
+        }
+        let (agent, _heads_rx) = scripted::agent(Script::status(404, "404 page not found\n")).await;
+        let failure = agent.get::<()>("/x").await.unwrap_err();
+        assert!(failure.to_string().contains("no such path"), "{failure}");
+    }
+
+    #[tokio::test]
+    async fn connection_errors_have_cause_and_remedy() {
+        let (mut agent, _heads_rx) =
+            scripted::agent(Script::raw("220 mail.example ESMTP\r\n")).await;
+        let failure = agent.get::<()>("/x").await.unwrap_err();
+        assert_eq!(failure.exit, Exit::Unreachable);
+        assert!(
+            failure
+                .to_string()
+                .contains("check that this is the agent's API port")
+        );
+        // No process listens on this port.
+        agent.place.address.port = 1;
+        let failure = agent.get::<()>("/x").await.unwrap_err();
+        assert_eq!(failure.exit, Exit::Unreachable);
+        assert_eq!(
+            failure.to_string(),
+            "cannot reach the agent at 127.0.0.1:1: connection refused; start the \
+             agent (`sudo systemctl start sidecar`), or select another one with --addr HOST[:PORT]"
+        );
+    }
+
+    #[tokio::test]
+    async fn redirects_are_not_followed_with_a_token() {
+        let redirect = "HTTP/1.1 307 X\r\nlocation: /elsewhere\r\ncontent-length: 0\r\n\r\n";
+        let (mut agent, mut heads_rx) = scripted::agent(Script::raw(redirect)).await;
+        agent.place.token = Some(HeaderValue::from_static("Bearer s3cret"));
+        let failure = agent.command::<()>("/x", Duration::ZERO).await.unwrap_err();
+        assert!(failure.to_string().contains("it redirects to"), "{failure}");
+        heads_rx.recv().await.unwrap();
+        assert!(heads_rx.try_recv().is_err(), "a second request");
+    }
+
+    #[tokio::test]
+    async fn only_the_given_certificate_authority_is_trusted() {
+        use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+        let root = &include_bytes!("../../../../base/net/tests/vectors/tls/root.der")[..];
+        let leaf = &include_bytes!("../../../../base/net/tests/vectors/tls/localhost.der")[..];
+        let other = &include_bytes!("../../../../base/net/tests/vectors/tls/authority.der")[..];
+        let listener = tokio::net::TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        tokio::spawn(async move {
+            let acceptor = net::test_tls::acceptor(b"http/1.1");
+            loop {
+                let (stream, _) = listener.accept().await.unwrap();
+                let Ok(mut stream) = acceptor.accept(stream).await else {
+                    continue;
+                };
+                let mut request = [0; 1024];
+                let _ = stream.read(&mut request).await;
+                let response = b"HTTP/1.1 200 OK\r\ncontent-length: 2\r\n\r\n{}";
+                let _ = stream.write_all(response).await;
+                let _ = stream.shutdown().await;
+            }
+        });
+        let host = "127.0.0.1".to_owned();
+        let mut place = Place::at(net::connector::Address { host, port });
+        place.scheme = "https";
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let authorities = Trust::Authorities(file.path().into());
+        // With a pinned certificate the server name does not matter, but any other certificate is rejected.
+        let pinned = Trust::Certificate(file.path().into());
+        for (trust, certificate, expected) in [
+            (&authorities, root, Ok("{}")),
+            (&authorities, other, Err(Exit::Unreachable)),
+            (&Trust::System, root, Err(Exit::Unreachable)),
+            (&pinned, leaf, Ok("{}")),
+            (&pinned, root, Err(Exit::Unreachable)),
+        ] {
+            let pem = data_encoding::BASE64.encode(certificate);
+            let pem = format!("-----BEGIN CERTIFICATE-----\n{pem}\n-----END CERTIFICATE-----\n");
+            std::fs::write(&file, pem).unwrap();
+            place.trust = trust.clone();
+            let response = Agent::at(place.clone()).unwrap().get::<()>("/x").await;
+            let body = response.as_ref().map(|document| &*document.text);
+            assert_eq!(body.map_err(|failure| failure.exit), expected, "{trust:?}");
+        }
+        std::fs::write(&file, "nothing").unwrap();
+        place.trust = authorities;
+        let failure = Agent::at(place).unwrap_err().to_string();
+        assert!(failure.contains("no certificate in it"), "{failure}");
+    }
+}

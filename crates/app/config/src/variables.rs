@@ -1,0 +1,430 @@
+//! Table of the agent's settings. A row has the name, older names, flag, default, parser and help of one setting. The
+//! flags, `sidecar help variables`, the manual page, `sidecar config` and the table in the manual derive from the rows.
+
+use std::{
+    net::{IpAddr, SocketAddr},
+    ops::RangeInclusive,
+    path::PathBuf,
+    time::Duration,
+};
+
+use api::api_tokens::{self, Tokens};
+use control::{
+    haproxy::{HaproxyMode, HaproxyPools},
+    kinds::Kind,
+};
+use discovery::SourceName;
+use keys::token::JoinToken;
+use memberlist::{CLUSTER_NAME_BYTES_MAX, Keyring, Subnet, wire::LABEL_BYTES_MAX};
+use net::connector::Address;
+use proxy::client_acl::NamedClient;
+use tracing::Level;
+
+use super::{
+    LogFormat,
+    parse::*,
+    row::{Argument::*, Row, Variable, row},
+};
+
+/// Declares a typed constant for each row, which [`Reader::get`](super::Reader::get) takes, and lists all rows.
+macro_rules! table {
+    ($($constant:ident: $value:ty = $row:expr;)*) => {
+        $(pub const $constant: Row<$value> = $row;)*
+        /// All settings, in display order.
+        pub const VARIABLES: &[Variable] = &[$($constant.variable),*];
+    };
+}
+
+table! {
+    JOIN: Option<JoinToken> = row("SIDECAR_JOIN", "", join_token)
+        .help("Join line from `sidecar join-token` or `sidecar invite`. It \
+               replaces SIDECAR_SEEDS, SIDECAR_GOSSIP_KEY and the line that `sidecar join` has stored");
+    SEEDS: Vec<HostPort> = row("SIDECAR_SEEDS", "", seeds)
+        .flag(2, Some('c'), "cluster-ip", Many("HOST[:PORT]"), "Host to join; may be repeated")
+        .help("Hosts to join, by IP or name with an optional port; one reachable host is enough");
+    CLUSTER_NAME: String = row("SIDECAR_CLUSTER_NAME", "default", |text| limited(text, CLUSTER_NAME_BYTES_MAX))
+        .flag(3, Some('n'), "cluster-name", One("NAME"), "Name of the cluster")
+        .help("Name of the cluster; agents with a different name are rejected");
+    NODE_NAME: Option<String> = row("SIDECAR_NODE_NAME", "", |text| unless_empty(text, node_name))
+        .help("Name of this host in the cluster; the hostname if empty");
+    ZONE: String = row("SIDECAR_ZONE", "", place)
+        .help("Availability zone of this host, for services with the label Locality");
+    REGION: String = row("SIDECAR_REGION", "", place)
+        .help("Region of this host, a group of zones");
+    ADVERTISE_IP: Option<IpAddr> = row("SIDECAR_ADVERTISE_IP", "", advertised_ip)
+        .flag(1, Some('a'), "advertise-ip", One("IP"), "Address at which other hosts reach this one")
+        .help("Address at which other hosts reach this one; if not set, the address on the route to the seeds, \
+               updated when it changes");
+    EXCLUDE_IPS: Vec<IpAddr> = row("SIDECAR_EXCLUDE_IPS", "192.168.168.168",
+        |text| list(text, "IP addresses", standard))
+        .help("Addresses that are never selected automatically as the advertised address");
+    BIND_PORT: u16 = row("SIDECAR_BIND_PORT", "7946", port)
+        .help("Gossip port, UDP and TCP, bound and advertised");
+    GOSSIP_BIND_IP: IpAddr = row("SIDECAR_GOSSIP_BIND_IP", "0.0.0.0",
+        |text| one(text, "an IP address of this host, or 0.0.0.0", unicast))
+        .help("Address on which the gossip port is bound");
+    GOSSIP_KEY: Option<Keyring> = row("SIDECAR_GOSSIP_KEY", "", |text| unless_empty(text, keyring))
+        .help("Keys that encrypt gossip, in base64, separated by commas; the first one encrypts outgoing gossip. \
+               `sidecar keygen` generates a key");
+    GOSSIP_KEY_FILE: Option<PathBuf> = row("SIDECAR_GOSSIP_KEY_FILE", "", secret_path)
+        .help("File with these keys instead, one per line; reloaded when it changes");
+    GOSSIP_VERIFY_INCOMING: bool = row("SIDECAR_GOSSIP_VERIFY_INCOMING", "true", switch)
+        .help("With keys, reject gossip in plain text; set false while you add keys to a running cluster");
+    GOSSIP_VERIFY_OUTGOING: bool = row("SIDECAR_GOSSIP_VERIFY_OUTGOING", "true", switch)
+        .help("With keys, encrypt outgoing gossip; set false while you add keys to a running cluster");
+    PRIVATE: bool = row("SIDECAR_PRIVATE", "false", switch)
+        .help("Tunnel all traffic between hosts, even to published ports; needs a gossip key. Defaults to true with a \
+               join line from `sidecar join-token --private`");
+    PRIVATE_CLIENTS: Vec<NamedClient> = row("SIDECAR_PRIVATE_CLIENTS", "", named_clients)
+        .help("Interfaces (`virbr0`, `tap*`) and networks whose clients may use private services, besides this host \
+               and its containers");
+    GOSSIP_LABEL: String = row("SIDECAR_GOSSIP_LABEL", "", |text| limited(text, LABEL_BYTES_MAX))
+        .help("Label that prefixes gossip messages; messages with another label are ignored. Not supported by Go \
+               Sidecar");
+    GOSSIP_ALLOW: Vec<Subnet> = row("SIDECAR_GOSSIP_ALLOW", "", subnets)
+        .help("Networks (`10.0.0.0/8`) and addresses from which gossip is accepted; all if empty. Other hosts are \
+               ignored and therefore considered dead");
+    HTTP_BIND: SocketAddr = row("SIDECAR_HTTP_BIND", "0.0.0.0:7777",
+        |text| one(text, "IP:PORT of this host", unicast_socket))
+        .help("Address and port of the HTTP API and web UI");
+    API_TOKEN: Option<Tokens> = row("SIDECAR_API_TOKEN", "", |text| optional(text, api_tokens::EXPECTED, Tokens::one))
+        .help("Token that allows other hosts to drain and undrain instances (`Authorization: Bearer`); without one, \
+               only this host can");
+    API_TOKEN_FILE: Option<PathBuf> = row("SIDECAR_API_TOKEN_FILE", "", secret_path)
+        .help("File with such tokens instead, one per line; reloaded when it changes");
+    API_TOKEN_READS: bool = row("SIDECAR_API_TOKEN_READS", "false", switch)
+        .help("Require a token from other hosts for everything except /health and /ready");
+    API_HOSTS: Vec<String> = row("SIDECAR_API_HOSTS", "", api_hosts)
+        .help("Additional hostnames at which this host's web UI and /api/v2 can be requested, such as \
+               sidecar.example.com or *.example.com; its own names and addresses are always accepted");
+    API_TLS_CERT: Option<PathBuf> = row("SIDECAR_API_TLS_CERT", "", secret_path)
+        .help("PEM file with the API certificate chain; the API then accepts only TLS. Reloaded when it changes");
+    API_TLS_KEY: Option<PathBuf> = row("SIDECAR_API_TLS_KEY", "", secret_path)
+        .help("PEM file with the private key of this certificate");
+    UI_DIR: Option<PathBuf> = row("SIDECAR_UI_DIR", "", absolute_path)
+        .help("Directory with files that replace those of the web UI, such as \
+               style.css; none if empty");
+    PROFILER: bool = row("SIDECAR_PROFILER", "false", switch)
+        .flag(7, Some('p'), "cpuprofile", Nothing, "Enable the profiler (SIDECAR_PROFILER)")
+        .help("Enable /debug/pprof/profile, the CPU profile of agent and proxy, for local clients and clients with a \
+               token");
+    STATE_DIR: Option<PathBuf> = row("SIDECAR_STATE_DIR", "/var/lib/sidecar", absolute_path)
+        .help("Directory for persistent state (drains, members, history and gossip keys); none if empty. Without \
+               root, the default is ~/.local/state/sidecar/agent-PORT if /var/lib/sidecar is unusable");
+    BIND_IP: IpAddr = row("SIDECAR_BIND_IP", "192.168.168.168", service_ip)
+        .fallbacks(&["HAPROXY_BIND_IP", "ENVOY_BIND_IP", "BIND_IP"])
+        .companion("HAPROXY_API_HAPROXY_BINDIP")
+        .flag(5, None, "bind-ip", One("IP"), "Well-known address of the services")
+        .help("Well-known address of the services, added to the loopback interface if no interface has it; empty for \
+               all addresses");
+    PROXY: Kind = row("SIDECAR_PROXY", "builtin", data_plane)
+        .help("Data plane: builtin, kernel (the kernel for services in mode tcp and UDP ports, builtin for the rest), \
+               haproxy, envoy (an Envoy that you run, configured by xDS), or none. Defaults to haproxy if \
+               HAPROXY_TEMPLATE_FILE, _CONFIG_FILE, _PID_FILE, _RELOAD_COMMAND or _VERIFY_COMMAND is set");
+    CGROUP: Option<PathBuf> = row("SIDECAR_CGROUP", "", absolute_path)
+        .help("Cgroup whose connections the kernel data plane balances; the root cgroup (all processes) if empty");
+    PROXY_THREADS: usize = row("SIDECAR_PROXY_THREADS", "0", |text| number(text, 0..=256))
+        .help("Threads of the built-in proxy, up to 256; 0 for one per processor");
+    PROXY_RESPONSE_TIMEOUT: Duration = row("SIDECAR_PROXY_RESPONSE_TIMEOUT", "60s", duration)
+        .help("Time that the built-in proxy waits for response headers before it answers 504; 0 for no limit");
+    // The proxy process, which writes the log, has another working directory.
+    PROXY_ACCESS_LOG: Option<PathBuf> = row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)
+        .help("Access log of the built-in proxy: a file with one JSON object per line for each request in mode http \
+               or ws; none if empty");
+    HAPROXY_DISABLE: bool = row("HAPROXY_DISABLE", "false", switch)
+        .help("Make SIDECAR_PROXY default to none, or to envoy if an ENVOY_* variable is set");
+    HAPROXY_MODE: Option<HaproxyMode> = row("SIDECAR_HAPROXY_MODE", "auto", haproxy_mode)
+        .help("How HAProxy is controlled: classic (configuration file and reloads), runtime (admin socket), or auto \
+               (classic if a template or command is set)");
+    HAPROXY_TEMPLATE_FILE: Option<PathBuf> = row("HAPROXY_TEMPLATE_FILE", "", optional_text)
+        .companion("HAPROXY_API_HAPROXY_TEMPLATE")
+        .help("Classic: template of the configuration file, reloaded when it changes; the built-in one if empty");
+    HAPROXY_RELOAD_COMMAND: Option<String> = row("HAPROXY_RELOAD_COMMAND", "", optional_text)
+        .command()
+        .companion("HAPROXY_API_HAPROXY_RELOADCMD")
+        .help("Classic: shell command that makes HAProxy load the configuration file; if empty, the agent starts a \
+               HAProxy that takes over from the one in the pid file");
+    HAPROXY_VERIFY_COMMAND: Option<String> = row("HAPROXY_VERIFY_COMMAND", "", optional_text)
+        .command()
+        .companion("HAPROXY_API_HAPROXY_VERIFYCMD")
+        .help("Classic: shell command that checks the configuration file before it is loaded; `haproxy -c -f` if \
+               empty");
+    HAPROXY_CONFIG_FILE: PathBuf = row("HAPROXY_CONFIG_FILE", "/etc/haproxy.cfg", path)
+        .companion("HAPROXY_API_HAPROXY_CONFIGFILE")
+        .help("Classic: configuration file that the agent writes");
+    HAPROXY_PID_FILE: PathBuf = row("HAPROXY_PID_FILE", "/var/run/haproxy.pid", path)
+        .companion("HAPROXY_API_HAPROXY_PIDFILE")
+        .help("Classic: file with HAProxy's process IDs; the admin socket haproxy_stats.sock is in the same directory");
+    HAPROXY_USER: String = row("HAPROXY_USER", "haproxy", word)
+        .companion("HAPROXY_API_HAPROXY_USER")
+        .help("User HAProxy runs as");
+    HAPROXY_GROUP: String = row("HAPROXY_GROUP", "", word)
+        .companion("HAPROXY_API_HAPROXY_GROUP")
+        .help("Group HAProxy runs as");
+    HAPROXY_USE_HOSTNAMES: bool = row("HAPROXY_USE_HOSTNAMES", "false", switch)
+        .companion("HAPROXY_API_HAPROXY_USEHOSTNAMES")
+        .help("Classic: use hostnames instead of addresses for endpoints");
+    HAPROXY_BINARY: String = row("SIDECAR_HAPROXY_BINARY", "haproxy", word)
+        .help("HAProxy binary, by name or path");
+    HAPROXY_HOLD_DOWN: Duration = row("SIDECAR_HAPROXY_HOLD_DOWN", "1s", duration)
+        .help("Classic: minimum time between reloads; the first change is applied at once");
+    HAPROXY_DIR: PathBuf = row("SIDECAR_HAPROXY_DIR", "/run/sidecar", path)
+        .help("Runtime: directory for HAProxy's configuration and sockets. Without root, the default is \
+               $XDG_RUNTIME_DIR/sidecar/haproxy-PORT if /run/sidecar is unwritable");
+    HAPROXY_PORTS: Vec<RangeInclusive<u16>> = row("SIDECAR_HAPROXY_PORTS", "10000-10999",
+        |text| one(text, "ports or ranges of ports such as 8000-11999,13000", port_ranges))
+        .help("Runtime: ports that HAProxy listens on from its start, as ranges separated by commas");
+    HAPROXY_POOLS: HaproxyPools = row("SIDECAR_HAPROXY_POOLS", "512,512",
+        |text| one(text, "two numbers from 0 to 8192, HTTP,TCP, not both 0", pools))
+        .help("Runtime: maximum numbers of services, first for modes http and ws, then for mode tcp");
+    ENVOY_USE_GRPC_API: bool = row("ENVOY_USE_GRPC_API", "true", switch)
+        .help("Serve xDS v3 for an Envoy on this host, with any data plane");
+    ENVOY_GRPC_PORT: u16 = row("ENVOY_GRPC_PORT", "7776", port)
+        .help("Port of the xDS server, on 127.0.0.1");
+    ENVOY_BIND_IP: Option<IpAddr> = row("ENVOY_BIND_IP", "",
+        |text| optional(text, "an IP address of this host", unicast))
+        .help("Address of Envoy's listeners; that of SIDECAR_BIND_IP if empty");
+    ENVOY_USE_HOSTNAMES: bool = row("ENVOY_USE_HOSTNAMES", "false", switch)
+        .help("Resolve the endpoints' hostnames for Envoy, instead of using their announced addresses");
+    ENVOY_SETTINGS_FILE: Option<PathBuf> = row("SIDECAR_ENVOY_SETTINGS_FILE", "", optional_text)
+        .help("JSON file with limits and timeouts of services for Envoy, reloaded when it changes; none if empty");
+    ENVOY_ADMIN: Option<String> = row("SIDECAR_ENVOY_ADMIN", "127.0.0.1:9901",
+        |text| optional(text, "HOST:PORT", |text| Some(Address::parse(text).ok()?.authority())))
+        .help("Envoy's administration interface, HOST:PORT, from which the agent reads traffic figures; \
+               empty for none");
+    DNS_BIND: Option<SocketAddr> = row("SIDECAR_DNS_BIND", "",
+        |text| optional(text, "IP:PORT such as 192.168.168.168:53, or nothing", standard))
+        .help("Address and port of the DNS server for names such as NAME.service.sidecar, for example \
+               192.168.168.168:53; none if empty");
+    DNS_TTL: u32 = row("SIDECAR_DNS_TTL", "1s", |text| one(text, "whole seconds from 0 to 60s", ttl))
+        .help("TTL of DNS answers, in whole seconds up to 60s; 0 disables caching");
+    DISCOVERY: Vec<SourceName> = row("SIDECAR_DISCOVERY", "", sources)
+        .flag(4, Some('d'), "discover", Many("SOURCE"), "docker, static or kubernetes_api; repeatable")
+        .help("Sources of this host's services: docker, static, kubernetes_api; if not set, docker and static where \
+               available; if set but empty, none");
+    DOCKER_URL: String = row("DOCKER_URL", "unix:///var/run/docker.sock", engine_url)
+        .fallbacks(&["DOCKER_HOST"])
+        .unset_if_empty()
+        .help("Docker daemon: unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT");
+    DOCKER_TLS_VERIFY: bool = row("DOCKER_TLS_VERIFY", "", |text| Ok(!text.is_empty()))
+        .help("If not empty, use TLS for a Docker daemon at tcp://. Its \
+               certificate is always verified");
+    DOCKER_CERT_PATH: Option<PathBuf> = row("DOCKER_CERT_PATH", "", optional_text)
+        .help("Directory with ca.pem, cert.pem and key.pem for TLS to Docker; ~/.docker if empty");
+    DOCKER_HOLD: Option<Duration> = row("SIDECAR_DOCKER_HOLD", "1h", time_limit)
+        .help("Time to keep services while the Docker daemon is unreachable; 0 for no limit");
+    SERVICES_NAMER: bool = row("SERVICES_NAMER", "docker_label", is_regex)
+        .help("Source of service names: docker_label, or regex for a part of the container's name");
+    SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
+        |text| one(text, "the name of a label", non_empty))
+        .help("For docker_label: label with the service name; a container without it is named by its image reference");
+    // Compiled only if SERVICES_NAMER selects it.
+    SERVICES_NAME_MATCH: String = row("SERVICES_NAME_MATCH", "", any_text)
+        .help("For regex: expression whose first group is the service name; it is matched against the container's \
+               name, which begins with a slash, such as ^/(.+)(-[0-9a-z]{7,14})$");
+    K8S_KUBE_API_IP: String = row("K8S_KUBE_API_IP", "127.0.0.1", |text| one(text, "an address or a name", host))
+        .fallbacks(&["KUBE_API_IP"])
+        .help("Kubernetes API server, by IP or name; in a pod, the in-cluster server unless this or the port is set");
+    K8S_KUBE_API_PORT: u16 = row("K8S_KUBE_API_PORT", "8080", port)
+        .fallbacks(&["KUBE_API_PORT"])
+        .help("Port of the Kubernetes API server; 443 and 6443 use TLS");
+    K8S_NAMESPACE: Option<String> = row("K8S_NAMESPACE", "default", optional_text)
+        .fallbacks(&["NAMESPACE"])
+        .help("Namespace of the pods and Services to announce; all if set but empty");
+    K8S_KUBE_TIMEOUT: Duration = row("K8S_KUBE_TIMEOUT", "3s", interval)
+        .fallbacks(&["KUBE_TIMEOUT"])
+        .help("Connect and read timeout for the API server");
+    K8S_CREDS_PATH: PathBuf = row("K8S_CREDS_PATH", "/var/run/secrets/kubernetes.io/serviceaccount", any_text)
+        .fallbacks(&["CREDS_PATH"])
+        .help("Directory with token and ca.crt of a service account, reloaded when they change");
+    K8S_ANNOUNCE_ALL_NODES: bool = row("K8S_ANNOUNCE_ALL_NODES", "false", switch)
+        .fallbacks(&["ANNOUNCE_ALL_NODES"])
+        .help("Announce the pods of all nodes instead of only this one");
+    KUBECONFIG: Option<PathBuf> = row("SIDECAR_KUBECONFIG", "", optional_text)
+        .help("kubeconfig file, used instead of address and service account; its current context applies");
+    KUBERNETES_HOLD: Option<Duration> = row("SIDECAR_KUBERNETES_HOLD", "1h", time_limit)
+        .help("Time to keep services while the Kubernetes API is unavailable; 0 for no limit");
+    STATIC_CONFIG_FILE: PathBuf = row("STATIC_CONFIG_FILE", "static.json", any_text)
+        .help("File with services that run without Docker");
+    LISTENERS_URLS: Vec<String> = row("LISTENERS_URLS", "", urls)
+        .help("Webhook URLs that receive every service change by POST, with the whole state");
+    LEAVE_ON_STOP: bool = row("SIDECAR_LEAVE_ON_STOP", "true", switch)
+        .help("Deregister this host's services on SIGTERM and SIGINT. With false, they stay registered as on SIGUSR1, \
+               for a quick restart of the agent");
+    DEFAULT_CHECK_ENDPOINT: String = row("SIDECAR_DEFAULT_CHECK_ENDPOINT", "/version", any_text)
+        .help("Path of the health check for services that specify none");
+    GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", interval)
+        .help("Time between gossip rounds");
+    // 3 is the default of the original's gossip library.
+    GOSSIP_MESSAGES: usize = row("SIDECAR_GOSSIP_MESSAGES", "15",
+        |text| Ok(non_zero(number(text, 0..=1000)?).unwrap_or(3)))
+        .help("Maximum number of packets to one host per round; 0 means 3");
+    // 79 s is the original's alive lifespan less 1 s.
+    PUSH_PULL_INTERVAL: Duration = row("SIDECAR_PUSH_PULL_INTERVAL", "20s",
+        |text| Ok(time_limit(text)?.unwrap_or(Duration::from_secs(79))))
+        .help("Time between full state exchanges with a random host; 0 means 79s");
+    HANDOFF_QUEUE_DEPTH: usize = row("SIDECAR_HANDOFF_QUEUE_DEPTH", "1024", |text| number(text, 1..=1_000_000))
+        .help("Maximum number of records from peers that wait to be merged; more are dropped and counted");
+    GOSSIP_DELEGATE_VERSIONS: [u8; 3] = row("SIDECAR_GOSSIP_DELEGATE_VERSIONS", "0,0,0", versions)
+        .help("Application protocol announced to peers (min,max,current); 2,5,5 for clusters with Serf agents");
+    STATS_ADDR: Option<(String, u16)> = row("SIDECAR_STATS_ADDR", "", statsd_server)
+        .help("StatsD server that receives this agent's metrics once a second, HOST:PORT; the default port is 8125; \
+               none if empty");
+    LOGGING_LEVEL: Level = row("SIDECAR_LOGGING_LEVEL", "info", level)
+        .flag(6, Some('l'), "logging-level", One("LEVEL"), "Log level: debug, info, warn or error")
+        .help("Log level: debug, info, warn or error");
+    LOGGING_FORMAT: LogFormat = row("SIDECAR_LOGGING_FORMAT", "text",
+        |text| Ok(if text == "json" { LogFormat::Json } else { LogFormat::Text }))
+        .help("Log format: json for JSON lines, anything else for text");
+}
+
+/// Variables of the original program without an effect here. They cause a warning and no error, so that an existing
+/// environment file works as it is.
+pub(super) const WITHOUT_EFFECT: &[&str] = &[
+    // The original reads it and never uses it.
+    "SIDECAR_DEBUG",
+    // Discovery follows events and never sleeps.
+    "SIDECAR_DISCOVERY_SLEEP_INTERVAL",
+    // `SIDECAR_LOGGING_LEVEL` applies to everything.
+    "ENVOY_LOGGING_LEVEL",
+];
+
+/// Variable that only the operator's commands use; their help describes it.
+pub const COMMAND_ADDRESS: &str = "SIDECAR_ADDR";
+
+/// Returns the variable with this name.
+pub(super) fn find(name: &str) -> Option<&'static Variable> {
+    VARIABLES.iter().find(|variable| variable.name == name)
+}
+
+/// Returns whether a setting has this name, or has had it.
+pub fn is_setting(name: &str) -> bool {
+    let mut names = VARIABLES.iter().flat_map(Variable::names);
+    names.any(|candidate| candidate == name)
+}
+
+/// The settings that most hosts need, which the help lists first.
+const COMMON: [&str; 11] = [
+    JOIN.name(),
+    SEEDS.name(),
+    NODE_NAME.name(),
+    ADVERTISE_IP.name(),
+    HTTP_BIND.name(),
+    API_TOKEN.name(),
+    STATE_DIR.name(),
+    PROXY.name(),
+    DISCOVERY.name(),
+    STATIC_CONFIG_FILE.name(),
+    LOGGING_LEVEL.name(),
+];
+
+/// Headings of the other settings in the help, each with the first row of the table that it applies to.
+const GROUPS: [(&str, &str); 12] = [
+    (CLUSTER_NAME.name(), "Cluster"),
+    (GOSSIP_KEY.name(), "Encryption and access"),
+    (API_TOKEN_FILE.name(), "API and web UI"),
+    (BIND_IP.name(), "Data plane"),
+    (HAPROXY_DISABLE.name(), "HAProxy"),
+    (ENVOY_USE_GRPC_API.name(), "Envoy"),
+    (DNS_BIND.name(), "DNS"),
+    (DOCKER_URL.name(), "Docker"),
+    (K8S_KUBE_API_IP.name(), "Kubernetes"),
+    (LISTENERS_URLS.name(), "Webhooks, shutdown and checks"),
+    (GOSSIP_INTERVAL.name(), "Gossip tuning"),
+    (STATS_ADDR.name(), "Metrics and logs"),
+];
+
+/// Returns the text of `sidecar help variables`.
+pub fn help_text() -> String {
+    let mut common =
+        String::from("Environment variables (a flag overrides its variable).\n\nCommon:\n");
+    let mut others = String::new();
+    for variable in VARIABLES {
+        let Variable { name, help, .. } = variable;
+        if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| first == name) {
+            others += &format!("\n{heading}:\n");
+        }
+        let flag = enclosed(" (--", variable.flag_name(), ")");
+        let default = enclosed(" [default: ", variable.default, "]");
+        let fallbacks = enclosed(" [fallback: ", &variable.fallbacks.join(", "), "]");
+        let out = if COMMON.contains(name) {
+            &mut common
+        } else {
+            &mut others
+        };
+        *out += &format!("  {name}{flag}\n          {help}{default}{fallbacks}\n");
+    }
+    common + &others
+}
+
+/// Returns a text between two others; nothing if it is empty.
+fn enclosed(before: &str, text: &str, after: &str) -> String {
+    match text {
+        "" => String::new(),
+        text => [before, text, after].concat(),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Returns the tables of `docs/reference/settings.md`, in the groups of the help.
+    fn markdown_tables() -> String {
+        let head = |heading: &str| {
+            format!(
+                "\n### {heading}\n\n| variable | flag | default | meaning |\n|---|---|---|---|\n"
+            )
+        };
+        let (mut common, mut others) = (head("Common"), String::new());
+        for variable in VARIABLES {
+            let Variable { name, help, .. } = variable;
+            if let Some((_, heading)) = GROUPS.iter().find(|(first, _)| first == name) {
+                others += &head(heading);
+            }
+            let flag = enclosed("`--", variable.flag_name(), "`");
+            let default = enclosed("`", variable.default, "`");
+            let fallbacks = enclosed(" (also read: `", &variable.fallbacks.join("`, `"), "`)");
+            let out = if COMMON.contains(name) {
+                &mut common
+            } else {
+                &mut others
+            };
+            *out += &format!("| `{name}` | {flag} | {default} | {help}{fallbacks} |\n");
+        }
+        common + &others + "\n"
+    }
+
+    #[test]
+    fn help_has_each_setting_once_and_the_common_ones_first() {
+        let help = help_text();
+        let lines = help
+            .lines()
+            .filter_map(|line| line.strip_prefix("  ")?.split(' ').next());
+        let names = Vec::from_iter(lines.filter(|name| !name.is_empty()));
+        assert_eq!(names.len(), VARIABLES.len());
+        assert_eq!(names[..COMMON.len()], COMMON);
+        let (before, _) = help.split_once("\nCluster:\n").unwrap();
+        assert_eq!(before.lines().count(), 3 + 2 * COMMON.len());
+    }
+
+    /// Compares the table in the page; `UPDATE_EXPECT=1 cargo test` updates it.
+    #[test]
+    fn documentation_lists_every_setting() {
+        let path = concat!(
+            env!("CARGO_MANIFEST_DIR"),
+            "/../../../docs/reference/settings.md"
+        );
+        let page = std::fs::read_to_string(path).unwrap();
+        let begin = page.find("<!-- settings:").unwrap();
+        let begin = begin + page[begin..].find("-->\n").unwrap() + "-->\n".len();
+        let end = page.find("<!-- end of settings -->").unwrap();
+        if std::env::var_os("UPDATE_EXPECT").is_some() {
+            let updated = format!("{}{}{}", &page[..begin], markdown_tables(), &page[end..]);
+            std::fs::write(path, updated).unwrap();
+            return;
+        }
+        let table = &page[begin..end];
+        assert_eq!(table, markdown_tables(), "run with UPDATE_EXPECT=1");
+    }
+}

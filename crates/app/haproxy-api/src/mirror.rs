@@ -1,0 +1,363 @@
+//! Newest state that the companion has received, and the snapshot made of it. Pure.
+//!
+//! A fetched state is current. A posted one was current when it was sent. Posts may overtake each other, so a post
+//! that is older than the known state is ignored.
+
+use std::{collections::BTreeSet, sync::Arc, time::Instant};
+
+use catalog::{Service, Snapshot, State, Timestamp, json};
+use host::text::counted;
+use serde::Deserialize;
+use serde_json::{Value, value::RawValue};
+
+use super::unpublished::UnpublishedPort;
+
+/// A decoded state document.
+#[derive(Debug)]
+pub(super) struct StateDocument {
+    text: String,
+    last_changed: Timestamp,
+    snapshot: Snapshot,
+    /// The ports that the snapshot lacks.
+    unpublished: BTreeSet<UnpublishedPort>,
+    /// Number of records that could not be decoded.
+    pub(super) unreadable: usize,
+}
+
+/// Message that an agent posts to a listener.
+#[derive(Debug)]
+pub(super) struct PostedState {
+    pub(super) state: StateDocument,
+    /// The changed instance, as received.
+    service: Option<Value>,
+}
+
+#[derive(Deserialize)]
+struct StateHeader {
+    #[serde(rename = "LastChanged", default)]
+    last_changed: String,
+    #[serde(rename = "Hostname", default)]
+    hostname: String,
+    #[serde(rename = "ClusterName", default)]
+    cluster_name: String,
+}
+
+#[derive(Deserialize)]
+struct Envelope<'a> {
+    #[serde(rename = "State", borrow)]
+    state: &'a RawValue,
+    #[serde(rename = "ChangeEvent", default)]
+    event: Value,
+}
+
+/// Outcome of a received document.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ApplyOutcome {
+    /// The document has replaced the current state.
+    Accepted,
+    /// The current state is newer, so the document is ignored.
+    Stale,
+}
+
+/// The newest state, if one has been received.
+#[derive(Debug)]
+pub(super) struct StateMirror {
+    subscribed: BTreeSet<String>,
+    current: Option<StateDocument>,
+    /// The instance that the last accepted post reported.
+    pub(super) last_service_changed: Value,
+    /// Number of accepted states.
+    pub(super) accepted_count: u64,
+}
+
+impl StateDocument {
+    /// Decodes a state document, without the records that cannot be decoded.
+    ///
+    /// # Errors
+    /// If it is not a state document, or none of its records can be decoded.
+    pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
+        let head: StateHeader = host::json::decode(text)?;
+        let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
+        let mut state = State::new(&head.hostname, &head.cluster_name);
+        let records = json::decode_state(text.as_bytes())?;
+        let (count, readable) = (records.len(), records.iter().flatten().count());
+        if let (0, Some(Err(error))) = (readable, records.first()) {
+            anyhow::bail!("its {} cannot be read: {error}", counted(count, "record"));
+        }
+        let mut unpublished = BTreeSet::new();
+        for record in records.into_iter().flatten() {
+            unpublished.extend(UnpublishedPort::of(&record));
+            add(&mut state, record, now);
+        }
+        Ok(Self {
+            text: text.to_owned(),
+            last_changed,
+            snapshot: state.snapshot().clone(),
+            unpublished,
+            unreadable: count - readable,
+        })
+    }
+
+    /// Returns the number of instances that receive traffic.
+    pub(super) fn alive_count(&self) -> usize {
+        let services = self.snapshot.services();
+        services.filter(|service| service.is_alive()).count()
+    }
+}
+
+/// Adds a record to a state. The document has no places of hosts, and the companion may run anywhere. So no instance is
+/// near, and no private port can be reached.
+fn add(state: &mut State, mut record: Service, monotonic: Instant) {
+    record.locality = None;
+    if let Some(ports) = &mut record.ports {
+        ports.retain(|port| !port.is_private());
+    }
+    state.add_mirrored(record.into(), monotonic);
+}
+
+impl PostedState {
+    /// Decodes a posted message.
+    ///
+    /// # Errors
+    /// If the message or its state cannot be decoded.
+    pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
+        let envelope: Envelope<'_> = host::json::decode(text)?;
+        let state = StateDocument::read(envelope.state.get(), now)?;
+        let service = envelope.event.get("Service");
+        Ok(Self {
+            state,
+            service: service.filter(|service| service.is_object()).cloned(),
+        })
+    }
+}
+
+impl StateMirror {
+    pub(super) fn new(subscribed: impl IntoIterator<Item = String>) -> Self {
+        Self {
+            subscribed: subscribed.into_iter().collect(),
+            current: None,
+            last_service_changed: Value::Null,
+            accepted_count: 0,
+        }
+    }
+
+    /// Accepts a fetched state with any timestamp, since it is current. `before` is the value of
+    /// [`StateMirror::accepted_count`] at the start of the fetch. If a newer state was posted since then, the fetched
+    /// one is ignored.
+    pub(super) fn apply_fetched(&mut self, document: StateDocument, before: u64) -> ApplyOutcome {
+        if self.accepted_count != before && self.is_older(&document) {
+            return ApplyOutcome::Stale;
+        }
+        self.replace(document);
+        ApplyOutcome::Accepted
+    }
+
+    fn replace(&mut self, document: StateDocument) {
+        self.accepted_count += 1;
+        self.current = Some(document);
+    }
+
+    fn is_older(&self, document: &StateDocument) -> bool {
+        let current = self.current.as_ref();
+        current.is_some_and(|current| document.last_changed < current.last_changed)
+    }
+
+    /// Accepts a posted state unless it is older. With equal timestamps the later post wins, as several changes may
+    /// share one.
+    pub(super) fn apply_post(&mut self, post: PostedState) -> ApplyOutcome {
+        if self.is_older(&post.state) {
+            return ApplyOutcome::Stale;
+        }
+        if let Some(service) = post.service {
+            self.last_service_changed = service;
+        }
+        self.replace(post.state);
+        ApplyOutcome::Accepted
+    }
+
+    /// Returns the number of instances in the current state that receive traffic.
+    pub(super) fn alive_count(&self) -> Option<usize> {
+        self.current.as_ref().map(StateDocument::alive_count)
+    }
+
+    /// Returns the snapshot that HAProxy serves, if there is a state: the subscribed services. Its version is the
+    /// number of accepted states.
+    pub(super) fn snapshot(&self) -> Option<Snapshot> {
+        let mut snapshot = self.current.as_ref()?.snapshot.clone();
+        if !self.subscribed.is_empty() {
+            let mut state = State::new(&snapshot.hostname, &snapshot.cluster_name);
+            let subscribed = |service: &&Arc<Service>| self.subscribed.contains(&service.name);
+            for service in snapshot.services().filter(subscribed) {
+                add(&mut state, (**service).clone(), Instant::now());
+            }
+            snapshot = state.snapshot().clone();
+        }
+        snapshot.version = self.accepted_count;
+        snapshot.changes = self.accepted_count;
+        Some(snapshot)
+    }
+
+    /// Returns the ports of subscribed services that HAProxy cannot reach.
+    pub(super) fn unpublished(&self) -> impl Iterator<Item = &UnpublishedPort> {
+        let ports = self.current.iter().flat_map(|current| &current.unpublished);
+        ports.filter(|port| self.subscribed.is_empty() || self.subscribed.contains(&port.service))
+    }
+
+    /// Returns the current state as received, if there is one.
+    pub(super) fn document(&self) -> Option<&str> {
+        self.current.as_ref().map(|current| current.text.as_str())
+    }
+
+    /// Returns the timestamp of the current state, or the Unix epoch.
+    pub(super) fn last_changed(&self) -> Timestamp {
+        let current = self.current.as_ref();
+        current.map_or(Timestamp::EPOCH, |current| current.last_changed)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use routes::Routes;
+
+    use super::*;
+
+    /// Message that Go Sidecar posted to a listener.
+    const RECORDED: &str =
+        include_str!("../../../base/catalog/tests/vectors/http/listener-post.json");
+
+    fn state(second: u32, names: &[&str]) -> String {
+        let services: Vec<String> = names
+            .iter()
+            .enumerate()
+            .map(|(number, name)| {
+                format!(
+                    r#""id{number}":{{"ID":"id{number}","Name":"{name}","Image":"i",
+                    "Created":"2026-01-01T00:00:00Z","Hostname":"h",
+                    "Ports":[{{"Type":"tcp","Port":8080,"ServicePort":{port},"IP":"10.0.0.1"}}],
+                    "Updated":"2026-01-01T00:00:{second:02}Z","ProxyMode":"http","Status":0}}"#,
+                    port = 9000 + number,
+                )
+            })
+            .collect();
+        format!(
+            r#"{{"Servers":{{"h":{{"Name":"h","Services":{{{}}}}}}},
+            "LastChanged":"2026-01-01T00:00:{second:02}Z","ClusterName":"c","Hostname":"h"}}"#,
+            services.join(",")
+        )
+    }
+
+    fn post(second: u32, names: &[&str]) -> PostedState {
+        let state = state(second, names);
+        let text = format!(
+            r#"{{"State":{state},"ChangeEvent":{{"Service":{{"Name":"x{second}"}},"PreviousStatus":0}}}}"#
+        );
+        PostedState::read(&text, Instant::now()).unwrap()
+    }
+
+    fn served(mirror: &StateMirror) -> Vec<String> {
+        let routes = Routes::of(&mirror.snapshot().unwrap()).by_port;
+        routes.values().map(|route| route.service.clone()).collect()
+    }
+
+    #[test]
+    fn posts_of_go_sidecar_are_decoded() {
+        let post = PostedState::read(RECORDED, Instant::now()).unwrap();
+        assert_eq!(post.state.unreadable, 0);
+        let mut mirror = StateMirror::new([]);
+        assert_eq!(mirror.apply_post(post), ApplyOutcome::Accepted);
+        assert!(mirror.alive_count().unwrap() > 3);
+        assert!(!served(&mirror).is_empty());
+        assert!(mirror.last_service_changed["Name"].is_string());
+    }
+
+    #[test]
+    fn older_posts_are_ignored_and_equally_old_ones_applied() {
+        let mut mirror = StateMirror::new([]);
+        assert_eq!(mirror.snapshot().map(|snapshot| snapshot.version), None);
+        assert_eq!(mirror.apply_post(post(5, &["a"])), ApplyOutcome::Accepted);
+        assert_eq!(mirror.apply_post(post(4, &["b"])), ApplyOutcome::Stale);
+        assert_eq!(served(&mirror), ["a"]);
+        assert_eq!(mirror.last_service_changed["Name"], "x5");
+        assert_eq!(mirror.apply_post(post(5, &["c"])), ApplyOutcome::Accepted);
+        assert_eq!(served(&mirror), ["c"]);
+        // A fetched state is current, even after a clock has gone back.
+        let fetched = |second| StateDocument::read(&state(second, &["d"]), Instant::now()).unwrap();
+        let before = mirror.accepted_count;
+        let outcome = mirror.apply_fetched(fetched(3), before);
+        assert_eq!(outcome, ApplyOutcome::Accepted);
+        assert_eq!(served(&mirror), ["d"]);
+        assert_eq!(mirror.snapshot().unwrap().changes, 3);
+        // It is ignored if a newer state was posted after the fetch started.
+        assert_eq!(mirror.apply_post(post(4, &["e"])), ApplyOutcome::Accepted);
+        let outcome = mirror.apply_fetched(fetched(3), before + 1);
+        assert_eq!(outcome, ApplyOutcome::Stale);
+        assert_eq!(served(&mirror), ["e"]);
+    }
+
+    #[test]
+    fn companion_ignores_locality() {
+        let near =
+            state(1, &["web", "web"]).replacen("\"Hostname\":\"h\"", "\"Hostname\":\"g\"", 1);
+        let near = near.replace("\"Status\"", "\"Locality\":\"host\",\"Status\"");
+        let near = near.replace("9001", "9000");
+        let mut mirror = StateMirror::new([]);
+        let document = StateDocument::read(&near, Instant::now()).unwrap();
+        mirror.apply_fetched(document, 0);
+        let routes = Routes::of(&mirror.snapshot().unwrap());
+        assert_eq!(routes.by_port[&9000].endpoints.len(), 2);
+    }
+
+    #[test]
+    fn private_port_takes_no_route_from_published_ones() {
+        let text = state(1, &["web", "web"]).replace("9001", "9000");
+        let text = text.replacen("\"Ports\"", "\"PrivatePorts\"", 1);
+        let document = StateDocument::read(&text, Instant::now()).unwrap();
+        let route = &Routes::of(&document.snapshot).by_port[&9000];
+        assert_eq!((route.endpoints.len(), route.needs_builtin()), (1, false));
+    }
+
+    #[test]
+    fn unpublished_ports_of_running_subscribed_services_are_reported() {
+        let reported = |text: &str, subscribed: &[&str]| {
+            let mut mirror = StateMirror::new(subscribed.iter().map(ToString::to_string));
+            mirror.apply_fetched(StateDocument::read(text, Instant::now()).unwrap(), 0);
+            Vec::from_iter(mirror.unpublished().map(|port| port.problem().to_string()))
+        };
+        let published = state(1, &["web"]);
+        let text = published.replace("\"Ports\"", "\"PrivatePorts\"");
+        let [problem] = &reported(&text, &[])[..] else {
+            panic!("one port is unpublished");
+        };
+        assert!(
+            problem.contains("web at h on service port 9000"),
+            "{problem}"
+        );
+        assert!(problem.ends_with("-p 8080"), "{problem}");
+        assert_eq!(reported(&text, &["other"]), [""; 0]);
+        let stopped = text.replace("\"Status\":0", "\"Status\":1");
+        let named = text.replace("\"ServicePort\":9000", "\"ServicePort\":0");
+        for text in [published, stopped, named] {
+            assert_eq!(reported(&text, &[]), [""; 0], "{text}");
+        }
+    }
+
+    #[test]
+    fn only_subscribed_services_are_served() {
+        let mut mirror = StateMirror::new(["b".to_owned()]);
+        mirror.apply_post(post(1, &["a", "b", "c"]));
+        assert_eq!(served(&mirror), ["b"]);
+        assert_eq!(mirror.alive_count(), Some(3));
+    }
+
+    #[test]
+    fn invalid_documents_fail_and_invalid_records_are_skipped() {
+        let now = Instant::now();
+        for text in ["", "[]", "{}", "{\"State\":null}", "{\"State\":3}"] {
+            assert!(PostedState::read(text, now).is_err(), "{text:?}");
+        }
+        let text = state(1, &["a", "b"]).replace("\"Name\":\"b\"", "\"Name\":7");
+        assert_eq!(StateDocument::read(&text, now).unwrap().unreadable, 1);
+        let text = text.replace("\"Name\":\"a\"", "\"Name\":7");
+        assert!(StateDocument::read(&text, now).is_err());
+    }
+}

@@ -1,0 +1,204 @@
+//! Log output on standard error, in the two formats of the original: logfmt text, or JSON objects with `level`, `msg`
+//! and `time`.
+
+mod panics;
+mod queue;
+
+use std::{
+    fmt::{self, Write as _},
+    time::SystemTime,
+};
+
+use catalog::Timestamp;
+use host::{log::log_format::LogFormat, text::to_millis};
+use tracing::{
+    Event, Level, Metadata, Subscriber,
+    field::{Field, Visit},
+};
+use tracing_subscriber::{
+    filter::FilterFn,
+    fmt::{FmtContext, FormatEvent, FormatFields, MakeWriter, format::Writer},
+    layer::SubscriberExt,
+    registry::LookupSpan,
+    util::SubscriberInitExt,
+};
+
+pub use self::queue::{Stderr, flush};
+
+/// Installs standard error as the log output of the process. Only the first call has an effect.
+pub fn start(level: Level, format: LogFormat) {
+    start_with(level, format, || Stderr);
+}
+
+/// Installs another log output, which receives one line per write, and sends panics to it. Only the first call has an effect.
+pub fn start_with(
+    level: Level,
+    format: LogFormat,
+    output: impl for<'a> MakeWriter<'a> + Send + Sync + 'static,
+) {
+    let lines = tracing_subscriber::fmt::layer()
+        .event_format(Lines {
+            json: format == LogFormat::Json,
+        })
+        .with_writer(output);
+    let started = tracing_subscriber::registry()
+        .with(filter(level))
+        .with(lines)
+        .try_init();
+    match started {
+        Ok(()) => panics::install_hook(),
+        Err(_) => tracing::debug!("log output was already set up"),
+    }
+}
+
+/// Adds a line that another process has formatted to the log.
+pub fn write_line(line: &str) {
+    // An error of the log output cannot be logged.
+    let _ = std::io::Write::write_all(&mut Stderr, line.as_bytes());
+}
+
+/// Passes the events of this workspace up to `level`. Libraries log warnings and errors only; their debug output is of
+/// no use to operators.
+fn filter(level: Level) -> FilterFn<impl Fn(&Metadata<'_>) -> bool> {
+    let is_logged = move |event: &Metadata<'_>| {
+        *event.level() <= level
+            && (*event.level() <= Level::WARN || event.file().is_some_and(is_own))
+    };
+    FilterFn::new(is_logged).with_max_level_hint(level)
+}
+
+/// Whether a source file belongs to a crate of this workspace: it is below the same directory as this crate.
+fn is_own(file: &str) -> bool {
+    let crates = file!().strip_suffix("base/logging/src/lib.rs");
+    crates.is_some_and(|crates| file.starts_with(crates))
+}
+
+struct Lines {
+    json: bool,
+}
+
+/// Fields of one event, with the message separate.
+#[derive(Default)]
+struct Fields {
+    message: String,
+    rest: Vec<(&'static str, String)>,
+}
+
+impl Visit for Fields {
+    fn record_str(&mut self, field: &Field, value: &str) {
+        match field.name() {
+            "message" => value.clone_into(&mut self.message),
+            name => self.rest.push((name, value.to_owned())),
+        }
+    }
+
+    fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
+        self.record_str(field, &format!("{value:?}"));
+    }
+}
+
+impl<S, N> FormatEvent<S, N> for Lines
+where
+    S: Subscriber + for<'a> LookupSpan<'a>,
+    N: for<'a> FormatFields<'a> + 'static,
+{
+    fn format_event(
+        &self,
+        _context: &FmtContext<'_, S, N>,
+        mut writer: Writer<'_>,
+        event: &Event<'_>,
+    ) -> fmt::Result {
+        let mut fields = Fields::default();
+        event.record(&mut fields);
+        let level = match *event.metadata().level() {
+            Level::ERROR => "error",
+            Level::WARN => "warning",
+            Level::INFO => "info",
+            Level::DEBUG => "debug",
+            Level::TRACE => "trace",
+        };
+        let time = Timestamp::from(SystemTime::now());
+        let line = if self.json {
+            json_line(&time.to_string(), level, &fields)
+        } else {
+            text_line(&time.to_string(), level, &fields)
+        };
+        writer.write_str(&line)
+    }
+}
+
+/// Formats a line for people: its time has milliseconds. Whoever logs another time formats it with [`to_millis`].
+fn text_line(time: &str, level: &str, fields: &Fields) -> String {
+    let time = to_millis(time);
+    let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);
+    for (name, value) in &fields.rest {
+        let plain = |c: char| c.is_ascii_alphanumeric() || "-._/:@,+[]".contains(c);
+        let written = if !value.is_empty() && value.chars().all(plain) {
+            write!(line, " {name}={value}")
+        } else {
+            write!(line, " {name}={value:?}")
+        };
+        written.expect("invariant: writing to a String cannot fail");
+    }
+    line.push('\n');
+    line
+}
+
+fn json_line(time: &str, level: &str, fields: &Fields) -> String {
+    let rest = fields.rest.iter();
+    let rest = rest.map(|(name, value)| (*name, value.as_str()));
+    let mut line = String::new();
+    for (name, value) in [("level", level), ("msg", &fields.message), ("time", time)]
+        .into_iter()
+        .chain(rest)
+    {
+        line.push(if line.is_empty() { '{' } else { ',' });
+        catalog::json::write_text(&mut line, name);
+        line.push(':');
+        catalog::json::write_text(&mut line, value);
+    }
+    line + "}\n"
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn fields() -> Fields {
+        Fields {
+            message: "joined \"x\"".to_owned(),
+            rest: vec![
+                ("peer", "10.0.0.1:7946".to_owned()),
+                ("why", "no answer".to_owned()),
+            ],
+        }
+    }
+
+    #[test]
+    fn distinguishes_workspace_crates_from_libraries() {
+        assert!(is_own(file!()));
+        assert!(is_own("crates/future/src/lib.rs"));
+        assert!(!is_own("cargo/registry/src/index/h2-0.4.20/src/lib.rs"));
+        assert!(!is_own("/home/a/.cargo/registry/src/index/h2/src/lib.rs"));
+    }
+
+    #[test]
+    fn text_is_logfmt() {
+        assert_eq!(
+            text_line("2026-01-01T00:00:00.123456789Z", "info", &fields()),
+            "time=\"2026-01-01T00:00:00.123Z\" level=info msg=\"joined \\\"x\\\"\" \
+             peer=10.0.0.1:7946 why=\"no answer\"\n"
+        );
+    }
+
+    #[test]
+    fn json_has_one_object_per_line() {
+        let line = json_line("2026-01-01T00:00:00Z", "warning", &fields());
+        let value: serde_json::Value = serde_json::from_str(&line).unwrap();
+        assert_eq!(value["level"], "warning");
+        assert_eq!(value["msg"], "joined \"x\"");
+        assert_eq!(value["why"], "no answer");
+        assert_eq!(line.lines().count(), 1);
+        assert!(line.ends_with('\n'), "{line}");
+    }
+}

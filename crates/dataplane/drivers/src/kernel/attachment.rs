@@ -1,0 +1,326 @@
+//! Loads the BPF programs, attaches them to a control group, and pins programs and maps in the BPF file system. There
+//! they outlive the agent, and the next one with the same programs finds them.
+//!
+//! `/sys/fs/bpf/sidecar-<network namespace>-<gossip port>/<version>/` has the files of one attachment. Another version
+//! is attached beside the previous one, which stays until the new tables are complete: the first that knows a service
+//! translates it. Both share the map of sockets, so open connections keep their peer address and can still be closed.
+
+use std::{
+    fs::{self, File},
+    io,
+    net::IpAddr,
+    os::unix::fs::MetadataExt as _,
+    path::{Path, PathBuf},
+    sync::Arc,
+};
+
+use aya::{
+    Ebpf, EbpfLoader,
+    maps::MapData,
+    programs::{CgroupAttachMode, CgroupSockAddr, Program, links::FdLink},
+};
+use problem::Problem;
+use proxy::bpf::{KernelError, ip_bytes, locked_memory_kib, raise_locked_memory};
+use rustix::{
+    fs::{Access, access, statfs},
+    io::Errno,
+    mount::{MountFlags, mount},
+};
+use tracing::{debug, info, warn};
+use xxhash_rust::xxh3::xxh3_64;
+
+use super::{
+    Settings, eligibility, masquerade,
+    tables::{MAPS, SOCKETS},
+};
+
+/// Built from `program.c` by `crates/dataplane/proxy/build-bpf`.
+const OBJECT: &[u8] = aya::include_bytes_aligned!("program.o");
+/// Names of the programs in `program.c`. Each is attached where its section says.
+const PROGRAMS: [&str; 9] = [
+    "connect4",
+    "connect6",
+    "sendmsg4",
+    "sendmsg6",
+    "recvmsg4",
+    "recvmsg6",
+    "getpeername4",
+    "getpeername6",
+    "release",
+];
+/// Locked memory for maps of the full size: 25 MiB, and twice that during an upgrade.
+const FULL_MAPS_KIB: u64 = 64 * 1024;
+/// With a lower limit the maps are so many times smaller, and two versions fit into 8 MiB.
+const SMALL_MAPS_DIVISOR: u32 = 8;
+const BPF_FILE_SYSTEM: &str = "/sys/fs/bpf";
+/// `BPF_FS_MAGIC` and `CGROUP2_SUPER_MAGIC` of `linux/magic.h`.
+const BPF_FILE_SYSTEM_TYPE: u32 = 0xcafe_4a11;
+const CONTROL_GROUP_TYPE: u32 = 0x6367_7270;
+
+/// Attached programs.
+#[derive(Debug)]
+pub(super) struct Attachment {
+    /// Directory of this version.
+    pub(super) directory: PathBuf,
+    /// Replaced addresses of sockets. The map stays usable after the programs have been detached.
+    pub(super) sockets: Arc<MapData>,
+    /// Path and ID of the control group. A group that is made again has another ID, and no programs.
+    group: (PathBuf, u64),
+}
+
+impl Attachment {
+    /// Attaches the programs, unless an earlier agent has done that. `sockets` is the map of a lost attachment.
+    pub(super) fn new(settings: &Settings, sockets: Option<&MapData>) -> Result<Self, KernelError> {
+        let path = control_group(settings)?;
+        let group = File::open(&path)?;
+        let id = group.metadata()?.ino();
+        provide_file_system()?;
+        check_write_access()?;
+        let version = [OBJECT, &ip_bytes(settings.bind), &id.to_ne_bytes()].concat();
+        let version = format!("{:016x}", xxh3_64(&version));
+        let directory = base_directory(settings.gossip_port)?.join(version);
+        if !is_complete(&directory) {
+            let earlier =
+                versions(&directory).find_map(|other| MapData::from_pin(other.join(SOCKETS)).ok());
+            // Remains of an interrupted start.
+            remove_directory(&directory)?;
+            fs::create_dir_all(&directory).map_err(KernelError::of_file_system)?;
+            if let Some(sockets) = sockets.or(earlier.as_ref()) {
+                sockets.pin(directory.join(SOCKETS))?;
+            }
+            attach(&directory, &group, settings.bind).inspect_err(|_| {
+                // The error of the loader is more useful.
+                let _ = remove_directory(&directory);
+            })?;
+        }
+        Ok(Self {
+            sockets: Arc::new(MapData::from_pin(directory.join(SOCKETS))?),
+            directory,
+            group: (path, id),
+        })
+    }
+
+    /// Whether all programs are attached. Another program may have removed them, or their control group.
+    pub(super) fn is_intact(&self) -> bool {
+        let (path, id) = &self.group;
+        is_complete(&self.directory) && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
+    }
+
+    /// Detaches the programs of other versions.
+    pub(super) fn remove_others(&self) {
+        for other in versions(&self.directory).filter(|other| *other != self.directory) {
+            if let Err(error) = remove_directory(&other) {
+                debug!(%error, path = %other.display(), "cannot remove former BPF programs");
+            }
+        }
+    }
+}
+
+/// Checks that this process could attach the programs. Loads them, and leaves nothing behind.
+///
+/// # Errors
+/// The first missing requirement.
+pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
+    control_group(settings)?;
+    // An agent mounts a missing one.
+    if has_type(Path::new(BPF_FILE_SYSTEM), BPF_FILE_SYSTEM_TYPE) {
+        check_write_access()?;
+    }
+    load(settings.bind, None).map(drop)
+}
+
+/// Detaches the programs of all versions, and logs a failure.
+pub fn detach(gossip_port: u16) {
+    if let Err(problem) = try_detach(gossip_port) {
+        warn!(
+            cause = problem.cause,
+            remedy = problem.command,
+            "{}",
+            problem.what
+        );
+    }
+}
+
+/// Detaches the programs of all versions.
+///
+/// # Errors
+/// If they stay attached.
+pub fn try_detach(gossip_port: u16) -> Result<(), Problem> {
+    let directory = base_directory(gossip_port).ok();
+    let Some(directory) = directory.filter(|directory| directory.exists()) else {
+        return Ok(());
+    };
+    remove_directory(&directory).map_err(|error| {
+        let path = directory.display();
+        Problem::failed("kernel", "cannot detach the kernel's BPF programs")
+            .because(format!(
+                "{path}: {error}; they send clients to outdated endpoints"
+            ))
+            .fix("remove them on the host")
+            .run(format!("sudo rm -r {path}"))
+    })?;
+    masquerade::remove(gossip_port);
+    info!("detached the kernel's BPF programs");
+    Ok(())
+}
+
+/// Returns a warning if an earlier agent seems to have left programs that this process cannot see, as in a container without
+/// the host's BPF file system.
+pub fn hidden_programs(gossip_port: u16) -> Option<Problem> {
+    if has_type(Path::new(BPF_FILE_SYSTEM), BPF_FILE_SYSTEM_TYPE)
+        || !masquerade::exists(gossip_port)
+    {
+        return None;
+    }
+    let (directory, table) = (
+        base_directory(gossip_port).ok()?,
+        masquerade::name(gossip_port),
+    );
+    let problem = Problem::warning(
+        "kernel",
+        "the BPF programs of an earlier agent may still send clients to outdated instances",
+    );
+    let cause = format!(
+        "an agent with SIDECAR_PROXY=kernel exited without removing its nftables table, and this one has no access to \
+         {BPF_FILE_SYSTEM}"
+    );
+    let command = format!(
+        "sudo rm -rf {} && sudo nft delete table inet {table}",
+        directory.display()
+    );
+    Some(
+        problem
+            .because(cause)
+            .fix("remove both on the host")
+            .run(command),
+    )
+}
+
+/// Whether this process could detach BPF programs. The BPF file system is read-only for many services.
+pub fn can_detach() -> bool {
+    access(BPF_FILE_SYSTEM, Access::WRITE_OK) != Err(Errno::ROFS)
+}
+
+fn is_complete(directory: &Path) -> bool {
+    let mut names = PROGRAMS.into_iter().chain(MAPS.map(|(name, _)| name));
+    names.all(|name| directory.join(name).exists())
+}
+
+/// Directories of all versions beside this one.
+fn versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
+    let entries = directory.parent().and_then(|base| fs::read_dir(base).ok());
+    let entries = entries.into_iter().flatten().flatten();
+    entries.map(|entry| entry.path())
+}
+
+fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
+    for (name, program) in load(bind, Some(directory))?.programs_mut() {
+        // This mode means no flags. Links are always attached beside other programs.
+        let mode = CgroupAttachMode::Single;
+        let link = if let Program::CgroupSock(program) = program {
+            let link = program.attach(group, mode)?;
+            FdLink::try_from(program.take_link(link)?)?
+        } else {
+            let program: &mut CgroupSockAddr = program.try_into()?;
+            let link = program.attach(group, mode)?;
+            FdLink::try_from(program.take_link(link)?)?
+        };
+        link.pin(directory.join(name))?;
+    }
+    Ok(())
+}
+
+/// Loads programs and maps, and pins the maps in `directory`. A map that is already there is used.
+fn load(bind: IpAddr, directory: Option<&Path>) -> Result<Ebpf, KernelError> {
+    raise_locked_memory();
+    let is_small = locked_memory_kib().is_some_and(|limit| limit < FULL_MAPS_KIB);
+    let divisor = if is_small { SMALL_MAPS_DIVISOR } else { 1 };
+    let ip = ip_bytes(bind);
+    let mut loader = EbpfLoader::new();
+    loader.override_global("bind_ip", &ip, true);
+    for (map, size) in MAPS {
+        if let Some(directory) = directory {
+            loader.map_pin_path(map, directory.join(map));
+        }
+        if let Some(size) = size {
+            loader.map_max_entries(map, size / divisor);
+        }
+    }
+    let mut object = loader.load(OBJECT)?;
+    for (_, program) in object.programs_mut() {
+        match program {
+            Program::CgroupSock(program) => program.load()?,
+            program => <&mut CgroupSockAddr>::try_from(program)?.load()?,
+        }
+    }
+    Ok(object)
+}
+
+fn remove_directory(path: &Path) -> io::Result<()> {
+    match fs::remove_dir_all(path) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        outcome => outcome,
+    }
+}
+
+/// Directory of one agent.
+fn base_directory(gossip_port: u16) -> io::Result<PathBuf> {
+    let namespace = fs::read_link("/proc/self/ns/net")?;
+    // Like `net:[4026531840]`.
+    let namespace = namespace.to_string_lossy();
+    let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
+    Ok(Path::new(BPF_FILE_SYSTEM).join(format!("sidecar-{number}-{gossip_port}")))
+}
+
+/// Mounts the BPF file system where the service manager has not done that.
+fn provide_file_system() -> Result<(), KernelError> {
+    let path = Path::new(BPF_FILE_SYSTEM);
+    if has_type(path, BPF_FILE_SYSTEM_TYPE) {
+        return Ok(());
+    }
+    let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
+    mount("bpf", path, "bpf", flags, None)
+        .map_err(|error| KernelError::NoBpfFileSystem(error.into()))
+}
+
+/// Makes and removes a directory, because access(2) does not ask AppArmor.
+fn check_write_access() -> Result<(), KernelError> {
+    let path = format!("{BPF_FILE_SYSTEM}/sidecar-test-{}", rand::random::<u32>());
+    let tested = fs::create_dir(&path).and_then(|()| fs::remove_dir(&path));
+    tested.map_err(KernelError::of_file_system)
+}
+
+fn has_type(path: &Path, wanted: u32) -> bool {
+    // The type has another width on some architectures.
+    statfs(path).is_ok_and(|status| status.f_type as u32 == wanted)
+}
+
+/// Control group of the clients, if the settings allow the programs.
+fn control_group(settings: &Settings) -> Result<PathBuf, KernelError> {
+    if let Some(reason) = eligibility::unusable(settings.bind) {
+        return Err(KernelError::Bind(reason));
+    }
+    let path = settings.control_group.clone().map_or_else(root_group, Ok)?;
+    if !has_type(&path, CONTROL_GROUP_TYPE) {
+        return Err(KernelError::NotControlGroup(path));
+    }
+    Ok(path)
+}
+
+/// Root of the control groups, if it is that of the machine.
+fn root_group() -> Result<PathBuf, KernelError> {
+    let mount_points = host::process::control_groups::mount_points()?;
+    let path = mount_points
+        .into_iter()
+        .next()
+        .ok_or(KernelError::NoControlGroups)?;
+    // Every group but the root has this file.
+    if path.join("cgroup.events").exists() {
+        return Err(KernelError::OwnControlGroup);
+    }
+    // Only the first network namespace of a machine has this setting.
+    if !Path::new("/proc/sys/net/core/dev_weight").exists() {
+        return Err(KernelError::Namespace);
+    }
+    Ok(path)
+}
