@@ -2,15 +2,15 @@
 
 use bytes::Bytes;
 use catalog::{Snapshot, Timestamp};
-use cluster::{
+use cluster_state::{
     data_homes::{PeerAnswer, PeerQuestion, machine_copy::Namesake},
     locks::Grantor,
     peer_query::QueryResponder,
     sync::anti_entropy::{Message, MessageHeader},
 };
 use history::History;
-use host::files::state_file::StateDirectory;
 use serde_json::Value;
+use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
 
 /// Takes the input as one message, and each of its lines as a question. Every answer is JSON.

@@ -82,7 +82,7 @@ mod tests {
 
     #[test]
     fn each_command_is_in_one_group() {
-        let program = crate::cli::command();
+        let program = crate::command_line::command();
         let mut listed = Vec::from_iter(listed_commands());
         listed.retain(|name| cfg!(target_os = "linux") || program.find_subcommand(name).is_some());
         let visible = program

@@ -2,13 +2,13 @@
 //!
 //! Read the crate `agent` first: it assembles the others in the order of the data flow.
 
-pub mod cli;
+pub mod command_line;
 mod help;
 pub mod man_page;
 mod missing_commands;
 pub mod run;
 
-use host::version::Version;
+use sys::version::Version;
 
 /// Version of this program. `build.rs` finds the commit.
 pub const VERSION: Version<'static> = Version {

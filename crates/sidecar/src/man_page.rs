@@ -2,7 +2,7 @@
 //! help uses. Pure.
 
 use clap::{Arg, Command};
-use client::terminal::EXIT_CODES_HELP;
+use cli::terminal::EXIT_CODES_HELP;
 use config::variables::VARIABLES;
 
 const SIGNALS: [(&str, &str); 4] = [
@@ -171,7 +171,7 @@ mod tests {
     use clap::CommandFactory as _;
 
     use super::*;
-    use crate::cli::Cli;
+    use crate::command_line::Cli;
 
     #[test]
     fn page_has_every_visible_command_and_every_setting() {

@@ -32,7 +32,7 @@ fn error_on(os: &str, command: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use clap::Subcommand as _;
-    use client::commands::DeployCommand;
+    use cli::commands::DeployCommand;
 
     use super::*;
 

@@ -3,17 +3,17 @@
 use std::{env, net::SocketAddr, process::ExitCode};
 
 use clap::CommandFactory as _;
-use client::{commands, keygen, static_check, terminal::Output};
+use cli::{commands, keygen, static_check, terminal::Output};
 use config::LogFormat;
-use control::envoy::bootstrap::Bootstrap;
+use drivers::envoy::bootstrap::Bootstrap;
 #[cfg(target_os = "linux")]
-use control::worker;
+use drivers::worker;
 use haproxy_api::settings::HaproxyApiFlags;
-use host::process::{self, signals::Signals};
 use problem::{Error, Exit};
+use sys::process::{self, signals::Signals};
 
 use crate::{
-    cli::{self, Cli, Command, StaticAction},
+    command_line::{self, Cli, Command, StaticAction},
     man_page,
 };
 
@@ -25,21 +25,21 @@ pub fn main() -> ExitCode {
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
     }
-    if let Some(error) = cli::misplaced_setting(words()) {
+    if let Some(error) = command_line::misplaced_setting(words()) {
         print_error(&error);
-        return ExitCode::from(cli::usage_exit(words()) as u8);
+        return ExitCode::from(command_line::usage_exit(words()) as u8);
     }
-    let exit = match cli::parse() {
+    let exit = match command_line::parse() {
         Ok(cli) => run(&cli).unwrap_or_else(|error| report(&error)),
         Err(error) => {
             // Printing fails only if the output is closed, and then there is no place to report it.
-            match cli::complaint(&error, words()) {
+            match command_line::complaint(&error, words()) {
                 Some(complaint) => print_error(&complaint),
                 None if error.use_stderr() => drop(Output::stderr().styled(&error.render())),
                 None => drop(Output::stdout().styled(&error.render())),
             }
             match error.use_stderr() {
-                true => cli::usage_exit(words()),
+                true => command_line::usage_exit(words()),
                 false => Exit::Ok,
             }
         }
@@ -89,7 +89,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
         }
         #[cfg(target_os = "linux")]
         Some(Command::ProxyWorker { settings, succeed }) => {
-            let settings = host::json::decode(settings)?;
+            let settings = sys::json::decode(settings)?;
             let outcome = worker::run(&settings, *succeed, |level, format, logs| {
                 logging::start_with(level, format, move || logs.clone());
             });
@@ -104,7 +104,7 @@ fn run(cli: &Cli) -> anyhow::Result<Exit> {
             name,
             calls,
         }) => {
-            let name = name.clone().unwrap_or_else(host::hostname);
+            let name = name.clone().unwrap_or_else(sys::hostname);
             block_on(demo::sample_service::run(*listen, &name, calls))??;
         }
     }
@@ -196,7 +196,7 @@ fn report(error: &anyhow::Error) -> Exit {
     };
     if error.exit != Exit::Ok {
         let mut errors = Output::stderr();
-        let _ = errors.lines([&client::terminal::error_line(error, &errors)]);
+        let _ = errors.lines([&cli::terminal::error_line(error, &errors)]);
     }
     error.exit
 }

@@ -7,8 +7,8 @@ use config::{
     variables::COMMAND_ADDRESS,
 };
 use haproxy_api::settings::{HaproxyApiFlags, Settings};
-use host::released;
-use sidecar::cli::Cli;
+use sidecar::command_line::Cli;
+use sys::released;
 
 /// Whether the agent takes the value of a variable, rejects it, or warns that Go Sidecar's variable has no effect.
 fn agent_reads(name: &str) -> bool {

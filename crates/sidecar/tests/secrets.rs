@@ -20,16 +20,15 @@ use api::{
     http::{Tls, TlsFiles},
 };
 use config::{Config, Flags, LogFormat};
-use control::envoy::service_settings::SettingsByService;
 use data_encoding::{BASE64, HEXLOWER};
 use discovery::{
     docker::{Encryption, EngineEndpoint, ping_engine},
     kubernetes::{self, Access, KubernetesConfig},
     static_file::{self, StaticConfig},
 };
+use drivers::envoy::service_settings::SettingsByService;
 use futures_util::future::join_all;
 use haproxy_api::settings::{HaproxyApiFlags, Settings};
-use host::{lock, programs::command::SECRETS};
 use keys::{key_file, store::state_files, token::JoinToken};
 use memberlist::Key;
 use net::{connector::Address, resolver::Resolver};
@@ -39,6 +38,7 @@ use proptest::{
     test_runner::TestRunner,
 };
 use serde_json::{Value, json};
+use sys::{lock, programs::command::SECRETS};
 use tokio::{
     io::{AsyncReadExt as _, AsyncWriteExt as _},
     net::{TcpListener, TcpStream},

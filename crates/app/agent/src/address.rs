@@ -7,7 +7,7 @@ use std::{
 };
 
 use catalog::LocalHost;
-use cluster::status::ClusterStatus;
+use cluster_state::status::ClusterStatus;
 use config::{
     Config,
     advertise::{AddressSelector, no_address},

@@ -17,14 +17,14 @@ use ::api::{
     metrics::{Metrics, statsd},
 };
 use catalog::Change;
-use cluster::readiness;
+use cluster_state::readiness;
 use history::collect::ClusterHistory;
-use host::{files::state_file::StateDirectory, journal::Cursor};
 use keys::store::KeyStore;
 use net::{api_beacon, bind_address::reachable_ip, port_trouble::AgentPort};
 use problem::Reporter;
 use proxy::plane::Reports;
 use routes::View;
+use sys::{files::state_file::StateDirectory, journal::Cursor};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -49,12 +49,12 @@ pub(super) struct ApiInputs {
     pub(super) changes: Cursor<Change>,
     pub(super) history: ClusterHistory,
     pub(super) traffic: ClusterTraffic,
-    pub(super) inventories: cluster::inventories::InventoryReader,
+    pub(super) inventories: cluster_state::inventories::InventoryReader,
     pub(super) problems: Arc<::api::cluster_problems::ProblemReader>,
     pub(super) keys: Option<Arc<KeyStore>>,
     pub(super) state_directory: StateDirectory,
     pub(super) join_tx: mpsc::Sender<JoinRequest>,
-    pub(super) locks_tx: mpsc::Sender<cluster::locks::Request>,
+    pub(super) locks_tx: mpsc::Sender<cluster_state::locks::Request>,
     pub(super) join_state_rx: watch::Receiver<JoinState>,
     pub(super) writer: Writer,
 }
@@ -192,7 +192,7 @@ impl Agent {
             TokenSource::File(path) => {
                 let (tokens_tx, tokens_rx) = watch::channel(Arc::new(Tokens::default()));
                 let (path, shutdown) = (path.clone(), self.shutdown.clone());
-                host::task::spawn_tracked(
+                sys::task::spawn_tracked(
                     &self.tasks,
                     api_tokens::follow(path, tokens_tx, shutdown),
                 );
@@ -218,7 +218,7 @@ impl Agent {
         let (address, entrance) = (self.config.http_bind, self.api_entrance().address);
         let page_url = page_url(address, self.advertised(), api.tls.is_some());
         let shutdown = self.shutdown.clone();
-        host::task::spawn_tracked(&self.tasks, async move {
+        sys::task::spawn_tracked(&self.tasks, async move {
             let bound = shutdown.run_until_cancelled(bind_api(address, &api_logged));
             let Some(listener) = bound.await else {
                 return;
@@ -260,7 +260,7 @@ async fn bind_api(address: SocketAddr, api_logged: &CancellationToken) -> TcpLis
             Ok(listener) => return listener,
             Err(error) if !api_logged.is_cancelled() => {
                 let explain = move || AgentPort::Api.problem(address, &error);
-                reporter.set(host::task::spawn_blocking(explain).await);
+                reporter.set(sys::task::spawn_blocking(explain).await);
                 api_logged.cancel();
             }
             Err(_) => {}

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use ::api::cluster_problems::{PeerQuestion, ProblemReader};
-use host::files::state_file::StateDirectory;
 use routes::View;
+use sys::files::state_file::StateDirectory;
 use tokio::sync::watch;
 
 use super::{Agent, gossip::Gossip};

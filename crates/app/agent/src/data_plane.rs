@@ -8,8 +8,8 @@ use std::{
 
 use api::schema;
 #[cfg(target_os = "linux")]
-use control::worker;
-use control::{
+use drivers::worker;
+use drivers::{
     envoy::{self, EnvoyPlane},
     kinds::{BuiltinPorts, Kind, Setup},
     succession::{self, Fallback, Succession},
@@ -53,7 +53,7 @@ impl Agent {
         let (predecessor_tx, predecessor_rx) = watch::channel(Predecessor::Absent);
         let bind_ip = (kind != Kind::None).then(|| self.start_planes(kind, &others));
         match bind_ip {
-            Some(bind) => self.spawn(control::closed_ports::run(planes.clone(), bind)),
+            Some(bind) => self.spawn(drivers::closed_ports::run(planes.clone(), bind)),
             None => info!("no data plane: SIDECAR_PROXY is none"),
         }
         let stand_ins = state_directory.map(|directory| directory.join(STAND_INS));
@@ -78,7 +78,7 @@ impl Agent {
         let plane = kind.name().into();
         let stand_ins = stand_ins.map(|directory| schema::StandInDirectory {
             path: directory.display().to_string(),
-            container: host::process::container::own_id(),
+            container: sys::process::container::own_id(),
             locks: true,
         });
         (
@@ -126,7 +126,7 @@ impl Agent {
     ) {
         let builtin = self.builtin(bind, stand_in_directory);
         match self.config.proxy.builtin_ports() {
-            BuiltinPorts::All => host::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
+            BuiltinPorts::All => sys::task::spawn_tracked(&self.tasks, planes.drive(builtin)),
             share => {
                 let fallback = Fallback::new(
                     builtin,
@@ -134,7 +134,7 @@ impl Agent {
                     self.config.gossip_bind.port(),
                     predecessor_rx,
                 );
-                host::task::spawn_tracked(&self.tasks, planes.drive(fallback))
+                sys::task::spawn_tracked(&self.tasks, planes.drive(fallback))
             }
         };
     }
@@ -152,7 +152,7 @@ impl Agent {
             is_needed: bind.is_some(),
         };
         if config.use_grpc_api {
-            host::task::spawn_tracked(&self.tasks, planes.drive(EnvoyPlane::new(settings)));
+            sys::task::spawn_tracked(&self.tasks, planes.drive(EnvoyPlane::new(settings)));
         } else if bind.is_some() {
             let problem = Problem::failed("envoy", "xDS for Envoy is disabled");
             self.report(
@@ -185,9 +185,9 @@ impl Agent {
                 log_level: config.log_level.to_string(),
                 log_format: config.log_format,
                 threads: config.proxy_threads,
-                open_files: host::process::descriptors::limit(),
+                open_files: sys::process::descriptors::limit(),
                 can_steer: self.host_tx.borrow().can_steer,
-                can_detach: control::kernel::can_detach(),
+                can_detach: drivers::kernel::can_detach(),
                 follows_exclusions: true,
                 options,
             };

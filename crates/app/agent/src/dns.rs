@@ -50,10 +50,10 @@ impl Agent {
             return tracing::info!(%error, "the zone is not registered with systemd-resolved");
         }
         let (leaving, shutdown) = (self.leaving.clone(), self.shutdown.clone());
-        host::task::spawn_tracked(&self.tasks, async move {
+        sys::task::spawn_tracked(&self.tasks, async move {
             shutdown.cancelled().await;
             if leaving.is_cancelled() {
-                host::task::blocking(net::linux::resolved_link::unregister).await;
+                sys::task::blocking(net::linux::resolved_link::unregister).await;
             }
         });
     }

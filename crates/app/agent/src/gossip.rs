@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use cluster::{
+use cluster_state::{
     attachment_state::Attachment,
     data_homes::machine_copy::Namesake,
     detached::{ReachProber, change_feed::Feed, follower::Follower},
@@ -118,7 +118,7 @@ impl Agent {
             handle.add_lost(stored.members.lost()).await;
         }
         let (members, directory) = (stored.members.clone(), stored.directory.clone());
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             members.keep(directory, handle.clone(), self.shutdown.clone()),
         );
@@ -146,7 +146,7 @@ impl Agent {
             region: &config.locality.region,
             tunnels: (keyring.is_some() && cfg!(target_os = "linux")).then_some(tunnels),
             host_key: keys.map(|keys| keys.own.fingerprint),
-            started: Some(cluster::writer::now().wall),
+            started: Some(cluster_state::writer::now().wall),
             version: Some(self.version),
             membership: Some(members.membership()),
             ..MemberMeta::new(&config.cluster_name)
@@ -248,6 +248,6 @@ impl Agent {
             Some(keys) => joiner.with_key_renewal(Box::new(SeedKeys(keys))),
             None => joiner,
         };
-        host::task::spawn_tracked(&self.tasks, joiner.run(joined, self.shutdown.clone()));
+        sys::task::spawn_tracked(&self.tasks, joiner.run(joined, self.shutdown.clone()));
     }
 }

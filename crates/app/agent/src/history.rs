@@ -3,16 +3,16 @@
 use std::sync::Arc;
 
 use catalog::Change;
-use cluster::state_machine::MemberChange;
+use cluster_state::state_machine::MemberChange;
 use history::{
     Recorder,
     collect::{self, ClusterHistory},
 };
-use host::{
+use routes::View;
+use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, SharedJournal},
 };
-use routes::View;
 use tokio::sync::watch;
 
 use super::{Agent, gossip::Gossip};
@@ -35,7 +35,7 @@ impl Agent {
             checks_rx: self.statuses.checks_tx.subscribe(),
         };
         let shutdown = self.shutdown.clone();
-        host::task::spawn_tracked(&self.tasks, recorder.run(own.clone(), directory, shutdown));
+        sys::task::spawn_tracked(&self.tasks, recorder.run(own.clone(), directory, shutdown));
         let (answering, checks_rx) = (own.clone(), self.statuses.checks_tx.subscribe());
         let answer = move |question| Some(collect::answer(&answering, &checks_rx, question));
         gossip.responder.start(answer);

@@ -9,9 +9,8 @@ use std::{
 
 use anyhow::Context as _;
 use catalog::{LocalHost, TunnelKey};
-use cluster::peer_query::QueryResponder;
+use cluster_state::peer_query::QueryResponder;
 use config::Config;
-use host::{files::state_file::StateDirectory, task::blocking};
 use keys::{
     background_sync,
     exchange::{KeyServer, compat},
@@ -26,6 +25,7 @@ use keys::{
     trust::Trust,
 };
 use memberlist::{AppConnection, Handle};
+use sys::{files::state_file::StateDirectory, task::blocking};
 use tokio::{
     sync::{mpsc, watch},
     time::timeout,
@@ -122,7 +122,7 @@ impl Agent {
         compat::serve_own_keys(responder, gossip.clone());
         if let GossipKeys::File(path) = &self.config.gossip_security.keys {
             let follow = key_file::follow(path.clone(), gossip.clone(), self.shutdown.clone());
-            host::task::spawn_tracked(&self.tasks, follow);
+            sys::task::spawn_tracked(&self.tasks, follow);
         }
     }
 }

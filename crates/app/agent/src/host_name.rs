@@ -14,7 +14,7 @@ pub(super) async fn renamed(name: String, resolve: impl Fn() -> Option<Config>) 
     let mut seen = name.clone();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let before = std::mem::replace(&mut seen, host::hostname());
+        let before = std::mem::replace(&mut seen, sys::hostname());
         if seen != before
             && !PLACEHOLDERS.contains(&seen.as_str())
             && let Some(config) = resolve().filter(|config| config.node_name != name)

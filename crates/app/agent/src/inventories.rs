@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::inventories::InventoryReader;
+use cluster_state::inventories::InventoryReader;
 use routes::View;
 use tokio::sync::watch;
 

@@ -12,7 +12,7 @@ use std::{
 };
 
 use ::api::{http::JoinRequest, schema::Joined};
-use cluster::{
+use cluster_state::{
     join::{
         is_own,
         known_members::KnownMembers,
@@ -22,9 +22,6 @@ use cluster::{
     member_meta,
 };
 use config::{AgentFlags, Config, Purpose, advertise::advertise_address, seeds_of};
-use host::{
-    files::state_file::StateDirectory, process::signals::Stop, task::blocking, text::at_most,
-};
 use keys::{
     commands::JoinOrder,
     join::trial_join::{Admission, Candidate},
@@ -40,6 +37,9 @@ use keys::{
 use memberlist::{Handle, Subnet};
 use net::bind_address;
 use problem::Problem;
+use sys::{
+    files::state_file::StateDirectory, process::signals::Stop, task::blocking, text::at_most,
+};
 use tokio::sync::mpsc;
 use tracing::info;
 

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use cluster::status::SeedStatus;
+use cluster_state::status::SeedStatus;
 use keys::store::{Exclusion, KeyStore};
 use memberlist::Handle;
 use tokio::sync::watch;

@@ -43,12 +43,18 @@ use std::{
 
 use ::api::{http::CHANGES_MAX, webhooks::ListenerStatus};
 use catalog::LocalHost;
-use cluster::{status::ClusterStatus, writer::WriterCommand};
+use cluster_state::{status::ClusterStatus, writer::WriterCommand};
 use config::{AgentFlags, Config, Purpose, advertise::AddressSelector};
 use discovery::{Sources, docker::jobs::Jobs};
 use futures_util::future::LocalBoxFuture;
 use health::Checks;
-use host::{
+use net::{
+    advertise::{Advertised, Rule},
+    resolver::Resolver,
+};
+use problem::{Problem, Reporter};
+use routes::View;
+use sys::{
     journal::{Cursor, Journal, SharedJournal},
     process::{
         few_descriptors, raise_descriptor_limit,
@@ -56,12 +62,6 @@ use host::{
     },
     version::Version,
 };
-use net::{
-    advertise::{Advertised, Rule},
-    resolver::Resolver,
-};
-use problem::{Problem, Reporter};
-use routes::View;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio_util::{sync::CancellationToken, task::TaskTracker};
 use tracing::{info, warn};
@@ -335,7 +335,7 @@ impl Agent {
     /// Starts a task that ends with the agent at the latest.
     fn spawn<T: Send + 'static>(&self, task: impl Future<Output = T> + Send + 'static) {
         let shutdown = self.shutdown.clone();
-        host::task::spawn_tracked(&self.tasks, async move {
+        sys::task::spawn_tracked(&self.tasks, async move {
             shutdown.run_until_cancelled(task).await;
         });
     }

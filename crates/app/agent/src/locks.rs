@@ -2,11 +2,11 @@
 
 use std::sync::Arc;
 
-use cluster::locks::{Grantor, Holder, Request};
+use cluster_state::locks::{Grantor, Holder, Request};
 #[cfg(target_os = "linux")]
 use discovery::docker::stand_in_callers::StandInCallers;
-use host::{files::state_file::StateDirectory, task::blocking};
 use routes::View;
+use sys::{files::state_file::StateDirectory, task::blocking};
 use tokio::sync::{mpsc, watch};
 
 use super::{Agent, gossip::Gossip};

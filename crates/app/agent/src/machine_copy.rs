@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use cluster::{
+use cluster_state::{
     data_homes::{
         HomeKeeper,
         machine_copy::{self, Namesake},

@@ -2,7 +2,7 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::route_ack::RoutedState;
+use cluster_state::route_ack::RoutedState;
 use proxy::plane::{Planes, Served};
 use routes::View;
 use tokio::{

@@ -7,10 +7,10 @@ use catalog::Change;
 use config::{Discovery, checks::health_config};
 use discovery::{Listeners, SourceEvent, SourceName};
 use health::{HealthConfig, LocalUpdate};
-use host::journal::SharedJournal;
 use keys::key_file::GossipKeys;
 use net::{connector::Dialer, http_client::HttpClient};
 use routes::View;
+use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 use tracing::info;
 
@@ -65,7 +65,7 @@ impl Agent {
             reload_rx: self.reloads_tx.subscribe(),
         };
         let automatic = self.config.discovery == Discovery::Automatic;
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             discovery::run(
                 settings,
@@ -98,7 +98,7 @@ impl Agent {
             ..health_config(&self.config, advertise_rx, checks_tx)
         };
 
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             health::run(
                 config,

@@ -4,10 +4,10 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use catalog::{LocalHost, LocalProjects};
-use host::text::at_most;
 use problem::{Problem, Reporter};
 use proxy::plane::Planes;
 use routes::ExclusionReason;
+use sys::text::at_most;
 use tokio::{sync::watch, time::sleep};
 
 /// Interval of the comparisons. A stand-in connects within a second, and has to be missing in two of them.

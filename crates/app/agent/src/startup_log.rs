@@ -10,11 +10,11 @@ use std::{
 
 use catalog::Snapshot;
 use config::{Config, Setting, variables};
-use host::version::Version;
 use keys::key_file::GossipKeys;
 use net::advertise::Advertised;
 use problem::shell_word;
 use routes::View;
+use sys::version::Version;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::info;

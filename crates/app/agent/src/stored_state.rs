@@ -3,7 +3,7 @@
 use std::fs::File;
 
 use catalog::DepartedHost;
-use cluster::{
+use cluster_state::{
     data_homes::homes_file::{self, StoredHomes},
     departures::departures_file,
     drains::drains_file::{self, Kept},
@@ -15,8 +15,8 @@ use cluster::{
 };
 use config::{AgentFlags, Config, Purpose, ValueOrigin, variables::STATE_DIR};
 use discovery::containers_file;
-use host::{files::state_file::StateDirectory, task::blocking};
 use keys::{key_file::GossipKeys, store::command_proof};
+use sys::{files::state_file::StateDirectory, task::blocking};
 use tracing::info;
 
 use super::Agent;
@@ -91,7 +91,7 @@ impl Agent {
         let (stored, containers) = stored.await;
         self.host_tx.send_modify(|host| containers.restore(host));
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             containers_file::keep(directory, containers, self.host_tx.subscribe(), shutdown),
         );

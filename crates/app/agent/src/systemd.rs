@@ -5,7 +5,7 @@
 
 use std::io;
 
-use cluster::writer::WriterCommand;
+use cluster_state::writer::WriterCommand;
 use sd_notify::NotifyState;
 use tokio::{
     sync::{mpsc, oneshot, watch},

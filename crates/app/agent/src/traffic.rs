@@ -1,6 +1,6 @@
 //! Start-up of the traffic figures: the recorder, and the answers to other agents.
 
-use cluster::peer_query::QueryResponder;
+use cluster_state::peer_query::QueryResponder;
 use proxy::plane::Planes;
 use traffic::{ClusterTraffic, HostTraffic, Recorder};
 

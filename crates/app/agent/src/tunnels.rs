@@ -25,7 +25,7 @@ impl Agent {
     ) -> Result<(Handle, mpsc::Receiver<Event>), StartError> {
         // The worker of an earlier agent may still hold the port.
         #[cfg(target_os = "linux")]
-        let (port, inherited) = control::worker::GossipPort::reclaim(config.bind).await;
+        let (port, inherited) = drivers::worker::GossipPort::reclaim(config.bind).await;
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
         let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
@@ -41,7 +41,7 @@ impl Agent {
         let (gossip, events_rx, listener) =
             memberlist::start_sharing(config, delegate, shared).await?;
         #[cfg(target_os = "linux")]
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.gossip_tasks,
             port.share(listener, tls_rx, views_rx.clone()),
         );

@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use catalog::Change;
-use cluster::{
+use cluster_state::{
     data_homes::HomeKeeper,
     departures::Departures,
     drains::drains_file::{self, Kept, Written},
@@ -17,8 +17,8 @@ use cluster::{
 };
 use discovery::SourceName;
 use health::LocalUpdate;
-use host::journal::SharedJournal;
 use routes::{RouteDeriver, View};
+use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, watch};
 
 use super::{Agent, gossip::Gossip, stored_state::StoredState};
@@ -64,13 +64,13 @@ impl Agent {
         let (kept_tx, kept_rx) = watch::channel(Kept::default());
         let (written_tx, drains_written_rx) = watch::channel(Written::default());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             drains_file::keep(directory, kept_rx, written_tx, shutdown),
         );
         let (claims_tx, claims_rx) = watch::channel(stored.local_claims.clone());
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             claims_file::keep(directory, claims_rx, shutdown),
         );
@@ -106,7 +106,7 @@ impl Agent {
         let registry = Registry::new(core, gossip.handle, gossip.awake, deriver, outputs);
 
         // Not tracked: the task ends after the leave messages, when the last sender of commands is dropped.
-        host::task::spawn(registry.run(Inputs {
+        sys::task::spawn(registry.run(Inputs {
             local_rx,
             gossip_rx: gossip.events_rx,
             drain_rx,
@@ -147,7 +147,7 @@ impl Agent {
         let answering = keeper.clone();
         let answer = move |question| Some(answering.answer(&question));
         gossip.responder.start(answer);
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             keeper.clone().keep(rand::random(), self.shutdown.clone()),
         );
@@ -170,12 +170,12 @@ impl Agent {
                 .as_ref()
                 .is_some_and(|trust_rx| trust_rx.borrow().roster.is_expelled_name(name))
         };
-        self.spawn(cluster::departures::silent_host_evidence::watch(
+        self.spawn(cluster_state::departures::silent_host_evidence::watch(
             departures.clone(),
             is_expelled,
         ));
         let (directory, shutdown) = (stored.directory.clone(), self.shutdown.clone());
-        host::task::spawn_tracked(
+        sys::task::spawn_tracked(
             &self.tasks,
             departures.clone().keep(directory, rand::random(), shutdown),
         );

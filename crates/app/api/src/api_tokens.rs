@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::info;
 use zeroize::Zeroizing;
 
-use host::files::secret_file;
+use sys::files::secret_file;
 
 /// Maximum number of valid tokens, enough for rotation and for one token per program.
 const TOKENS_MAX: usize = 16;

@@ -6,7 +6,7 @@ use std::{collections::BTreeMap, sync::Arc};
 
 use tokio::sync::watch;
 
-use cluster::status::ClusterStatus;
+use cluster_state::status::ClusterStatus;
 use discovery::Sources;
 use health::Checks;
 use proxy::{builtin::PlaneStatus, plane::Reports};

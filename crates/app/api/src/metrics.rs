@@ -23,10 +23,10 @@ use std::{
 };
 
 use catalog::Status;
-use cluster::state_machine::Counters;
-use host::version::Version;
+use cluster_state::state_machine::Counters;
 use problem::Problem;
 use routes::View;
+use sys::version::Version;
 use tokio::sync::watch;
 
 use crate::local_status::LocalStatus;

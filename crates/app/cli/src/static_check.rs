@@ -129,7 +129,7 @@ pub fn json(outcome: &Result<Preview, StaticError>) -> Result<String, serde_json
     let document = match outcome {
         Ok(preview) => {
             let services = preview.services.iter().map(|(service, check)| {
-                let record: serde_json::Value = host::json::decode(&encode_service(service))?;
+                let record: serde_json::Value = sys::json::decode(&encode_service(service))?;
                 let check = serde_json::json!({
                     "kind": check.kind, "args": check.args,
                     "interval_ms": check.interval_ms, "timeout_ms": check.timeout_ms,

@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 
 use clap::{Arg, ArgAction, ArgMatches, Args, Command, FromArgMatches, parser::ValueSource};
-use host::text::invisible::is_invisible;
 use keys::store::join_line_file;
+use sys::text::invisible::is_invisible;
 
 use super::{
     Config, ConfigError, Flags, PREFIX, Purpose, UserDirectories,
@@ -94,7 +94,7 @@ impl AgentFlags {
                 Purpose::Keyless,
                 &self.settings.0,
                 &environment,
-                &host::hostname(),
+                &sys::hostname(),
             )
             .ok()
         };
@@ -125,7 +125,7 @@ impl AgentFlags {
             purpose,
             &self.settings.0,
             &environment(),
-            &host::hostname(),
+            &sys::hostname(),
             directories,
             read_line,
         )?;

@@ -33,14 +33,12 @@ use std::{
 };
 
 use catalog::Locality;
-use cluster::join::seeds::LineSource;
-pub use cluster::join::seeds::Seed;
+use cluster_state::join::seeds::LineSource;
+pub use cluster_state::join::seeds::Seed;
 use discovery::{
     docker::{EngineEndpoint, Naming},
     kubernetes::KubernetesConfig,
 };
-pub use host::log::log_format::LogFormat;
-use host::text::{invisible, suggest::Vocabulary};
 use keys::{
     key_file::GossipKeys,
     token::{JoinToken, SEED_PORT},
@@ -48,6 +46,8 @@ use keys::{
 use net::http_client::without_credentials;
 pub use print::unusable;
 use serde::Serialize;
+pub use sys::log::log_format::LogFormat;
+use sys::text::{invisible, suggest::Vocabulary};
 
 use self::variables::*;
 pub use self::{
@@ -99,7 +99,7 @@ pub struct Config {
     /// `SIDECAR_BIND_IP`.
     pub bind_ip: IpAddr,
     /// `SIDECAR_PROXY`.
-    pub proxy: control::kinds::Kind,
+    pub proxy: drivers::kinds::Kind,
     /// `SIDECAR_CGROUP`; `None` for the root.
     pub control_group: Option<PathBuf>,
     /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
@@ -111,7 +111,7 @@ pub struct Config {
     /// `SIDECAR_PRIVATE_CLIENTS`.
     pub private_clients: Vec<proxy::client_acl::NamedClient>,
     /// `HAPROXY_CONFIG_FILE` and related variables.
-    pub haproxy: control::haproxy::HaproxyConfig,
+    pub haproxy: drivers::haproxy::HaproxyConfig,
     /// `ENVOY_USE_GRPC_API` and related variables.
     pub envoy: EnvoyConfig,
     /// `SIDECAR_DNS_BIND` and related variables.
@@ -240,8 +240,8 @@ pub type Flags = BTreeMap<&'static str, Vec<String>>;
 
 impl Config {
     /// Returns the seeds, with the settings that their problems refer to.
-    pub fn join_settings(&self) -> cluster::join::seeds::Seeds {
-        cluster::join::seeds::Seeds {
+    pub fn join_settings(&self) -> cluster_state::join::seeds::Seeds {
+        cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
             line: self.line_source(),
             cluster_name: self.cluster_name.clone(),
@@ -389,7 +389,7 @@ impl Config {
         let mut names = Vec::from_iter(self.changed().map(|setting| setting.name));
         names.retain(|name| name.starts_with("HAPROXY_") && *name != HAPROXY_DISABLE.name());
         let names = names.join(", ");
-        (self.proxy != control::kinds::Kind::Haproxy && !names.is_empty()).then(|| {
+        (self.proxy != drivers::kinds::Kind::Haproxy && !names.is_empty()).then(|| {
             format!("without SIDECAR_PROXY=haproxy, these settings have no effect: {names}")
         })
     }

@@ -12,19 +12,19 @@ use std::{
 };
 
 use catalog::Locality;
-use control::{
-    haproxy::{HaproxyMode, HaproxyPools},
-    kinds::Kind,
-};
 use discovery::{
     SourceName,
     docker::{EngineEndpoint, Naming},
 };
-use host::text::values::{parse_bool, parse_duration, parse_int, parse_list};
+use drivers::{
+    haproxy::{HaproxyMode, HaproxyPools},
+    kinds::Kind,
+};
 use keys::{key_file::parse_key, token::JoinToken};
 use memberlist::{Keyring, Subnet};
 use net::{connector::Address, http_client::check_url};
 use proxy::client_acl::NamedClient;
+use sys::text::values::{parse_bool, parse_duration, parse_int, parse_list};
 use tracing::Level;
 
 /// Placeholder for a secret.

@@ -2,7 +2,7 @@
 
 use std::{net::IpAddr, path::PathBuf};
 
-use control::{
+use drivers::{
     haproxy::{HaproxyConfig, HaproxyMode},
     kinds::Kind,
 };

@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use host::programs::command::SECRETS;
 use keys::token;
 use net::http_client::without_credentials;
+use sys::programs::command::SECRETS;
 
 use super::{
     ConfigError, Flags, HIDDEN, Setting, ValueOrigin,

@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
-use host::text::{invisible, suggest::Vocabulary};
 use keys::token::{self, JoinToken};
 use problem::{Problem, shell_word};
+use sys::text::{invisible, suggest::Vocabulary};
 
 use super::{
     Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, ValueOrigin,

@@ -83,7 +83,7 @@ impl Config {
 
 #[cfg(test)]
 mod tests {
-    use cluster::join::seeds::LineSource;
+    use cluster_state::join::seeds::LineSource;
 
     use super::*;
 

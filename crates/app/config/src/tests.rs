@@ -1,7 +1,7 @@
 use std::net::Ipv4Addr;
 
-use control::haproxy::{HaproxyMode, HaproxyPools};
 use discovery::{SourceName, docker::Encryption, kubernetes::Access};
+use drivers::haproxy::{HaproxyMode, HaproxyPools};
 use expect_test::expect;
 
 use super::{
@@ -544,7 +544,7 @@ fn comment_in_any_value_is_refused_or_reported() {
             variable.name
         );
         let is_repeated = messages.concat().contains("production");
-        assert!(!(is_repeated && host::programs::command::SECRETS.contains(&variable.name)));
+        assert!(!(is_repeated && sys::programs::command::SECRETS.contains(&variable.name)));
     }
 }
 

@@ -12,11 +12,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use control::{haproxy::HaproxyMode, kinds::Kind};
-use host::files::private_directory::{self, DirectoryError};
+use drivers::{haproxy::HaproxyMode, kinds::Kind};
 use keys::store::{join_line_file::LINE_FILE, state_files::KEYS_FILE};
 use net::bind_address;
 use problem::shell_word;
+use sys::files::private_directory::{self, DirectoryError};
 
 use super::{
     Config, ConfigError, ValueOrigin,

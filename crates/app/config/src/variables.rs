@@ -9,11 +9,11 @@ use std::{
 };
 
 use api::api_tokens::{self, Tokens};
-use control::{
+use discovery::SourceName;
+use drivers::{
     haproxy::{HaproxyMode, HaproxyPools},
     kinds::Kind,
 };
-use discovery::SourceName;
 use keys::token::JoinToken;
 use memberlist::{CLUSTER_NAME_BYTES_MAX, Keyring, Subnet, wire::LABEL_BYTES_MAX};
 use net::connector::Address;

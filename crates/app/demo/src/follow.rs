@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use client::watch_url;
+use cli::watch_url;
 use net::{connector::Dialer, http_client::HttpClient, resolver::Resolver};
 use serde_json::value::RawValue;
 use tokio::sync::mpsc;

@@ -12,8 +12,8 @@ mod visitors;
 
 use std::time::{Duration, Instant};
 
-use client::terminal::Output;
-use host::process::signals::Signals;
+use cli::terminal::Output;
+use sys::process::signals::Signals;
 use tokio::sync::mpsc;
 
 use self::{
@@ -40,7 +40,7 @@ pub async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
     let (reports_tx, mut reports_rx) = mpsc::channel(1024);
     for (agent, host) in HOSTS.enumerate() {
-        host::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
+        sys::task::spawn(follow::run(agent, api_address(host), reports_tx.clone()));
     }
     let mut observer = Observer::new(HOSTS.map(node_name).collect());
     let served = visitors::wait_until_served();

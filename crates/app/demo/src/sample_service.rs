@@ -17,7 +17,6 @@ use axum::{
     http::StatusCode,
     routing::get,
 };
-use host::process::signals::Signals;
 use net::{
     connector::Dialer,
     http_client::{self, HeaderMap, HttpClient},
@@ -25,6 +24,7 @@ use net::{
     resolver::Resolver,
 };
 use serde::Deserialize;
+use sys::process::signals::Signals;
 use tokio_util::sync::CancellationToken;
 
 /// Response timeout, longer than any sample service takes.

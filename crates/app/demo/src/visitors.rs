@@ -33,7 +33,7 @@ pub(super) async fn wait_until_served() {
 /// Sends requests until the program ends.
 pub(super) fn start() {
     for (host, pause) in VISITORS {
-        host::task::spawn(visit(service_url(host, HELLO), pause));
+        sys::task::spawn(visit(service_url(host, HELLO), pause));
     }
 }
 

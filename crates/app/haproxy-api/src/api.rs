@@ -15,7 +15,7 @@ use axum::{
     response::{IntoResponse, Response},
     routing::{get, post},
 };
-use control::haproxy::State;
+use drivers::haproxy::State;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tracing::debug;
@@ -39,7 +39,7 @@ pub(super) struct Api {
 impl Api {
     pub(super) fn mirror(&self) -> MutexGuard<'_, StateMirror> {
         // A panic cannot leave a partial state, as documents are replaced as a whole.
-        host::lock(&self.mirror)
+        sys::lock(&self.mirror)
     }
 
     /// Returns the router.
@@ -55,7 +55,7 @@ impl Api {
 
 async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
     // Parsing a document of many megabytes blocks.
-    let read = host::task::spawn_blocking(move || {
+    let read = sys::task::spawn_blocking(move || {
         PostedState::read(&String::from_utf8_lossy(&body), Instant::now())
     });
     let post = match read.await.unwrap_or_else(|error| Err(error.into())) {

@@ -2,7 +2,7 @@
 //! HAProxy on a laptop follows a remote agent.
 //!
 //! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the agent, or follows the
-//! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`control::haproxy`]). The last applied
+//! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`drivers::haproxy`]). The last applied
 //! state stays in force until a better one arrives: an agent that is unreachable, not ready or sends invalid data
 //! takes nothing out of service. Nor does the end of the companion, which leaves HAProxy as it is.
 
@@ -20,8 +20,7 @@ use std::{
 
 use anyhow::Context as _;
 use catalog::LocalHost;
-use control::haproxy::HaproxyPlane;
-use host::process::{raise_descriptor_limit, signals::Signals};
+use drivers::haproxy::HaproxyPlane;
 use net::{
     bind_address,
     connector::Dialer,
@@ -32,6 +31,7 @@ use net::{
 use problem::Reporter;
 use proxy::plane::Planes;
 use routes::{RouteDeriver, View};
+use sys::process::{raise_descriptor_limit, signals::Signals};
 use tokio::{
     net::TcpListener,
     sync::{mpsc, watch},
@@ -97,25 +97,25 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
             Some(_) => Duration::ZERO,
             None => REFETCH_INTERVAL,
         };
-        host::task::spawn_in(&mut sources, fetch(source, api.clone(), refetch_rx, every));
+        sys::task::spawn_in(&mut sources, fetch(source, api.clone(), refetch_rx, every));
         let _ = refetch_tx.try_send(());
     }
     if let Some(authority) = settings.follow.clone() {
         let silence = source::WATCH_IDLE_MAX;
-        host::task::spawn_in(
+        sys::task::spawn_in(
             &mut sources,
             source::watch(client, authority, silence, refetch_tx),
         );
     }
-    host::task::spawn_in(
+    sys::task::spawn_in(
         &mut sources,
         publish_views(api.clone(), changes_rx, views_tx),
     );
 
     let (bind, problem) = bind_address::for_plane(settings.bind_ip, "HAProxy");
-    host::task::spawn_in(&mut sources, bind_address::maintain(bind, problem));
+    sys::task::spawn_in(&mut sources, bind_address::maintain(bind, problem));
     let reserved = vec![settings.http_bind.port()];
-    host::task::spawn_tracked(
+    sys::task::spawn_tracked(
         &tasks,
         planes.drive(HaproxyPlane::new(settings.haproxy, bind, reserved, &planes)),
     );
@@ -126,7 +126,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
         http_server::protocols(),
         shutdown.clone(),
     );
-    host::task::spawn_tracked(&tasks, server);
+    sys::task::spawn_tracked(&tasks, server);
     signals.stop().await;
     info!("stopping; HAProxy keeps running");
     shutdown.cancel();

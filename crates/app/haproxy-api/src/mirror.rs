@@ -6,9 +6,9 @@
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
 use catalog::{Service, Snapshot, State, Timestamp, json};
-use host::text::counted;
 use serde::Deserialize;
 use serde_json::{Value, value::RawValue};
+use sys::text::counted;
 
 use super::unpublished::UnpublishedPort;
 
@@ -76,7 +76,7 @@ impl StateDocument {
     /// # Errors
     /// If it is not a state document, or none of its records can be decoded.
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let head: StateHeader = host::json::decode(text)?;
+        let head: StateHeader = sys::json::decode(text)?;
         let last_changed = head.last_changed.parse().unwrap_or(Timestamp::EPOCH);
         let mut state = State::new(&head.hostname, &head.cluster_name);
         let records = json::decode_state(text.as_bytes())?;
@@ -121,7 +121,7 @@ impl PostedState {
     /// # Errors
     /// If the message or its state cannot be decoded.
     pub(super) fn read(text: &str, now: Instant) -> anyhow::Result<Self> {
-        let envelope: Envelope<'_> = host::json::decode(text)?;
+        let envelope: Envelope<'_> = sys::json::decode(text)?;
         let state = StateDocument::read(envelope.state.get(), now)?;
         let service = envelope.event.get("Service");
         Ok(Self {

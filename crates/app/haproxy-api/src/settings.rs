@@ -17,9 +17,9 @@ use config::{
     row::{Row, row},
     variables as agent,
 };
-use control::haproxy::HaproxyConfig;
-use host::{files::user_file, text::invisible};
+use drivers::haproxy::HaproxyConfig;
 use serde::Deserialize;
+use sys::{files::user_file, text::invisible};
 
 /// Default configuration file; it may be missing.
 pub const DEFAULT_FILE: &str = "haproxy-api.toml";
@@ -241,7 +241,7 @@ fn authority(text: &str) -> Option<String> {
 #[cfg(test)]
 mod tests {
     use config::testing::environment;
-    use control::haproxy::HaproxyMode;
+    use drivers::haproxy::HaproxyMode;
 
     use super::*;
 

@@ -3,9 +3,9 @@
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
-use host::{backoff::Backoff, text::counted};
 use net::http_client::{HeaderMap, HttpClient, HttpError, without_credentials};
 use problem::{Problem, Reporter};
+use sys::{backoff::Backoff, text::counted};
 use tokio::{sync::mpsc, time::timeout};
 use tracing::{info, warn};
 

@@ -10,13 +10,13 @@ use std::{
 };
 
 use bytes::Bytes;
-use host::{
-    lock,
-    programs::program_output::{complaint, output_within, piped},
-};
 use http_body_util::Full;
 use hyper::{Method, Request, header::HOST, http::response::Parts};
 use net::http_connection::{Body, HttpConnection};
+use sys::{
+    lock,
+    programs::program_output::{complaint, output_within, piped},
+};
 use tokio::{
     process::{Child, Command},
     time::timeout,

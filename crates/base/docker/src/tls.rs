@@ -10,12 +10,12 @@ use rustls::{ClientConfig, pki_types::ServerName};
 use tokio::net::TcpStream;
 use tokio_rustls::{TlsConnector, client::TlsStream};
 
-use host::files::user_file;
 use net::{
     client_cert,
     pem::{self, PemError},
     trusted_certs::{self, ValidNames},
 };
+use sys::files::user_file;
 
 /// Maximum size of a file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
@@ -32,7 +32,7 @@ pub(crate) async fn encrypt(
     let name = ServerName::try_from(host.to_owned()).map_err(|error| error.to_string())?;
     let directory = certificates.map(Path::to_owned);
     // Reading files may block.
-    let config = host::task::spawn_blocking(move || config(directory.as_deref()))
+    let config = sys::task::spawn_blocking(move || config(directory.as_deref()))
         .await
         .map_err(|error| error.to_string())??;
     TlsConnector::from(Arc::new(config))

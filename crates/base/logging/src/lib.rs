@@ -10,7 +10,7 @@ use std::{
 };
 
 use catalog::Timestamp;
-use host::{log::log_format::LogFormat, text::to_millis};
+use sys::{log::log_format::LogFormat, text::to_millis};
 use tracing::{
     Event, Level, Metadata, Subscriber,
     field::{Field, Visit},

@@ -9,7 +9,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::{lock, process::process_stats::PANICS};
+use sys::{lock, process::process_stats::PANICS};
 use tracing::error;
 
 /// Minimum time between two lines, since every request may cause the same panic.
@@ -57,7 +57,7 @@ fn log(panic: &PanicHookInfo<'_>, total: u64) {
 mod tests {
     use std::{env, process::Command};
 
-    use host::log::log_format::LogFormat;
+    use sys::log::log_format::LogFormat;
 
     use super::*;
 

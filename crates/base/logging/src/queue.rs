@@ -8,7 +8,7 @@ use std::{
     time::Duration,
 };
 
-use host::{lock, process::process_stats::DROPPED_LOG_LINES};
+use sys::{lock, process::process_stats::DROPPED_LOG_LINES};
 use tracing::warn;
 
 /// Capacity of the queue: about 1,500 lines.

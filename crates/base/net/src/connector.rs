@@ -31,7 +31,7 @@ use super::{
     resolver::{ResolveError, Resolver},
     trusted_certs::{self, ValidNames},
 };
-use host::{process::descriptors::is_shortage, text::cut_to_millis};
+use sys::{process::descriptors::is_shortage, text::cut_to_millis};
 
 /// Opens connections. Cheap to clone; clones share the loaded root certificates.
 #[derive(Debug, Clone)]
@@ -407,7 +407,7 @@ impl Dialer {
 
     async fn tls(&self) -> io::Result<ClientConfig> {
         let load = || async {
-            let certificates = host::task::blocking(trusted_certs::system).await?;
+            let certificates = sys::task::blocking(trusted_certs::system).await?;
             let config =
                 trusted_certs::client_config(certificates, ValidNames::AlternativeOrCommon);
             Ok(config.map_err(io::Error::other)?.with_no_client_auth())
@@ -421,7 +421,7 @@ mod tests {
     use rustix::io::Errno;
 
     use super::*;
-    use host::process::descriptors::is_caused_by_shortage;
+    use sys::process::descriptors::is_caused_by_shortage;
 
     #[tokio::test]
     async fn shortage_is_reported_although_another_address_refuses() {

@@ -83,7 +83,7 @@ impl HttpConnection {
     ) -> BoxFuture<'_, Result<Self, hyper::Error>> {
         Box::pin(async move {
             let (sender, connection) = settings.handshake(TokioIo::new(stream)).await?;
-            let task = host::task::spawn(async move {
+            let task = sys::task::spawn(async move {
                 // The reader of the response receives the error.
                 let _ = connection.await;
             });

@@ -40,7 +40,7 @@ pub fn serve(
         {
             let connection =
                 serve_connection(stream, router.clone(), protocols.clone(), shutdown.clone());
-            host::task::spawn_tracked(&connections, connection);
+            sys::task::spawn_tracked(&connections, connection);
         }
         drop(listener);
         connections.close();

@@ -34,8 +34,8 @@ use self::{
     settings::ResolvConf,
 };
 use crate::interfaces::source_towards;
-use host::files::file_stamp::FileStamp;
-use host::process::descriptors;
+use sys::files::file_stamp::FileStamp;
+use sys::process::descriptors;
 
 /// Maximum time in the cache, regardless of the time to live: health checks repeat a name every few seconds.
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
@@ -235,7 +235,7 @@ impl Inner {
     /// The system's settings, read again after a change.
     fn system(&self) -> Arc<SystemConfig> {
         let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileStamp::of(path));
-        let mut system = host::lock(&self.system);
+        let mut system = sys::lock(&self.system);
         if let Some(system) = &*system
             && system.stamps == stamps
         {
@@ -278,14 +278,14 @@ impl SystemConfig {
     }
 
     fn cached(&self, name: &str) -> Option<Addresses> {
-        let cache = host::lock(&self.cache);
+        let cache = sys::lock(&self.cache);
         let (expiry, addresses) = cache.get(name)?;
         (Instant::now() < *expiry).then(|| addresses.clone())
     }
 
     fn cache_addresses(&self, name: &str, addresses: Addresses, ttl: Duration) {
         let now = Instant::now();
-        let mut cache = host::lock(&self.cache);
+        let mut cache = sys::lock(&self.cache);
         if cache.len() >= CACHED_NAMES_MAX {
             cache.retain(|_, (expiry, _)| now < *expiry);
         }

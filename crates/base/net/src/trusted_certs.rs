@@ -31,7 +31,7 @@ use rustls::{
 use rustls_native_certs::{CertificateResult, ErrorKind, load_certs_from_paths};
 
 use crate::certificate::Certificate;
-use host::process::descriptors::is_caused_by_shortage;
+use sys::process::descriptors::is_caused_by_shortage;
 
 /// Names for which a certificate is valid.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -66,7 +66,7 @@ pub struct SharedStatus {
 impl SharedStatus {
     fn lock(&self) -> MutexGuard<'_, DnsStatus> {
         // Each change is complete in itself, so that a panic leaves nothing half done.
-        host::lock(&self.state)
+        sys::lock(&self.state)
     }
 
     /// The present state.
@@ -90,7 +90,7 @@ impl SharedStatus {
         let mut state = self.lock();
         state.listening = at.as_ref().ok().copied();
         state.trouble = at.as_ref().err().map(Problem::to_string);
-        host::lock(&self.reporter).set(at.err());
+        sys::lock(&self.reporter).set(at.err());
     }
 
     pub(super) fn set_zone(&self, zone: &Zone) {

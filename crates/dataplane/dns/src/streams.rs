@@ -15,7 +15,7 @@ use super::{
     status::SharedStatus,
     zone::Zone,
 };
-use host::process::descriptors;
+use sys::process::descriptors;
 
 /// Maximum number of concurrent connections, or a sixteenth of the file descriptors; more wait.
 const CONNECTIONS_MAX: usize = 128;
@@ -44,7 +44,7 @@ pub(super) async fn serve(
             continue;
         };
         let (zones_rx, status) = (zones_rx.clone(), status.clone());
-        host::task::spawn_in(&mut connections, async move {
+        sys::task::spawn_in(&mut connections, async move {
             // A client that disconnects or is too slow needs no report.
             let _ = serve_connection(stream, &zones_rx, &status).await;
         });

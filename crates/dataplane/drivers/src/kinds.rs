@@ -137,7 +137,7 @@ impl Kind {
 
 impl Setup<'_> {
     fn drive(&self, plane: impl Plane) {
-        host::task::spawn_tracked(self.tasks, self.planes.drive(plane));
+        sys::task::spawn_tracked(self.tasks, self.planes.drive(plane));
     }
 }
 

@@ -19,7 +19,7 @@ pub mod traffic;
 
 use std::net::{IpAddr, SocketAddr};
 
-use host::lock;
+use sys::lock;
 
 /// Returns whether `endpoint` is the listener itself: connecting to it would accept, connect,
 /// accept, … until no resources are left.

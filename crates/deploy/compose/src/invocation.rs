@@ -2,8 +2,8 @@
 
 use std::{cell::RefCell, collections::BTreeSet, path::PathBuf, rc::Rc};
 
-use host::text::suggest::similar;
 use problem::Error;
+use sys::text::suggest::similar;
 
 use crate::{
     console::Console,

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, fmt};
 
+use api_types::Mode;
 use catalog::ProxyMode;
 use discovery::docker::project::{DIRECT, INGRESS};
-use documents::Mode;
-use host::text::some_of;
 use problem::{Problem, printable};
+use sys::text::some_of;
 
 use crate::{
     data::{
@@ -555,7 +555,7 @@ pub fn lost_values(plan: &Plan<'_>, name: &str) -> Option<Problem> {
         let is_changed = container
             .variables
             .get(variable)
-            .is_some_and(|old| *old != host::fnv1a(value.bytes()));
+            .is_some_and(|old| *old != sys::fnv1a(value.bytes()));
         if is_changed && (value.is_empty() || container.is_unmanaged()) {
             let kind = if value.is_empty() {
                 "an empty"

@@ -8,8 +8,8 @@ use discovery::{
     docker::project::{DIRECT, INGRESS},
     parse_switch,
 };
-use host::text::some_of;
 use problem::{Error, Problem};
+use sys::text::some_of;
 
 use crate::{
     data::{hazards, refusals},

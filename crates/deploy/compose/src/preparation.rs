@@ -6,11 +6,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use api_types::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
 use catalog::HomeReason;
 use docker::DockerClient;
-use documents::{EngineIdentity, HomeChange, Inventories, StandInDirectory};
-use host::files::draft::Draft;
 use problem::{Error, Problem};
+use sys::files::draft::Draft;
 
 use super::invocation::Invocation;
 use crate::{

@@ -14,7 +14,7 @@ mod unmanaged;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use documents::{Instance, ProjectPart};
+use api_types::{Instance, ProjectPart};
 use serde_json::{Value, json};
 
 use crate::{
@@ -555,8 +555,8 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
 /// Compose recreates a container whose settings change, so the same call has to give the same settings after an upgrade.
 #[test]
 fn override_files_of_released_versions_are_read_and_written() {
-    let projects = BTreeMap::from_iter(host::released::files("compose.json"));
-    for (release, recorded) in host::released::files("compose.override.yaml") {
+    let projects = BTreeMap::from_iter(sys::released::files("compose.json"));
+    for (release, recorded) in sys::released::files("compose.override.yaml") {
         let project = Project::parse(&projects[&release]).unwrap();
         let (previous, mut cluster) = (Placement::of_file(&recorded).unwrap(), cluster(&[]));
         cluster.has_locks = !previous.is_of_0_4_0();
@@ -581,7 +581,7 @@ fn override_files_of_released_versions_are_read_and_written() {
             let placement = file.split_once("# sidecar-compose-1: ").unwrap().1;
             serde_json::from_str(placement.lines().next().unwrap()).unwrap()
         };
-        let lost = host::released::lost(&head(&recorded), &head(&ours), Value::eq);
+        let lost = sys::released::lost(&head(&recorded), &head(&ours), Value::eq);
         assert_eq!(lost, [""; 0], "{release}");
     }
 }

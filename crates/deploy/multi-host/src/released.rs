@@ -2,15 +2,15 @@
 
 use std::{collections::HashSet, fs, process::Command};
 
+use api_types::deploys::ServiceStatus;
 use compose::files::{Directory, Event};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
-use documents::deploys::ServiceStatus;
-use host::{
+use problem::Error;
+use serde_json::Value;
+use sys::{
     json,
     released::{self, assert_messages_survive},
 };
-use problem::Error;
-use serde_json::Value;
 
 use crate::{
     messages::{Description, Extent, HostReport, Opening, Request, Teardown, Work},

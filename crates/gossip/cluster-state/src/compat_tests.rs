@@ -4,7 +4,7 @@
 use bytes::Bytes;
 use catalog::{Service, json};
 use data_encoding::HEXLOWER;
-use host::released;
+use sys::released;
 
 use crate::{
     member_meta::{Feature, MemberMeta},

@@ -131,7 +131,7 @@ impl Inventories {
 
 #[cfg(test)]
 mod tests {
-    use host::released::{assert_messages_survive, gossip};
+    use sys::released::{assert_messages_survive, gossip};
 
     use super::*;
 

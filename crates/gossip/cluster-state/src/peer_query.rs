@@ -15,9 +15,9 @@ use std::{
 use bytes::Bytes;
 use catalog::Snapshot;
 use futures_util::{StreamExt as _, stream};
-use host::lock;
 use memberlist::{Handle, JoinError, JoinErrorKind, Member};
 use serde::{Serialize, de::DeserializeOwned};
+use sys::lock;
 use tokio::time::timeout;
 use tracing::debug;
 
@@ -115,7 +115,7 @@ pub trait Question: Serialize + DeserializeOwned {
 
     /// Returns its content on the wire.
     fn encode(&self) -> Bytes {
-        host::json::encode(self).into()
+        sys::json::encode(self).into()
     }
 
     /// Reads the content that has arrived.
@@ -253,7 +253,7 @@ impl QueryResponder {
     ) {
         let answerer = move |content: &Bytes| {
             let answer = answer(Q::decode(content)?)?;
-            Some(host::json::encode(&answer).into())
+            Some(sys::json::encode(&answer).into())
         };
         self.register(Q::TOPIC, Box::new(answerer));
     }
@@ -322,7 +322,7 @@ mod tests {
             ("traffic-question", "Traffic"),
             ("departed-question", "Departures"),
         ] {
-            for question in host::released::gossip(kind) {
+            for question in sys::released::gossip(kind) {
                 assert_eq!(answer(question).unwrap(), topic);
             }
         }

@@ -14,7 +14,7 @@ pub fn run(input: &[u8]) {
     let mut mirror = None;
     for line in input.split(|byte| *byte == b'\n') {
         if let Ok(report) = serde_json::from_slice::<Report>(line) {
-            assert!(serde_json::from_slice::<Report>(&host::json::encode(&report)).is_ok());
+            assert!(serde_json::from_slice::<Report>(&sys::json::encode(&report)).is_ok());
         }
         let Ok(news) = serde_json::from_slice::<News>(line) else {
             continue;

@@ -11,7 +11,7 @@ use catalog::{
     DepartedHost, Fingerprint, Homes, Service, Silence, SilentHost, Snapshot, State, TunnelHost,
     Upkeep, json,
 };
-use cluster::member_meta;
+use cluster_state::member_meta;
 use memberlist::{Member, NodeState, Versions};
 use serde_json::value::RawValue;
 

@@ -8,11 +8,11 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode, Scope, Snapshot};
-use host::text::{some_of, suggest::similar};
 use problem::{Problem, shell_word};
 use routes::{PortKey, Route, Routes};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sys::text::{some_of, suggest::similar};
 
 /// Ports below this one need a privilege on most systems.
 const UNPRIVILEGED_MIN: u16 = 1024;

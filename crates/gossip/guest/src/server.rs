@@ -52,12 +52,12 @@ impl GuestServer {
     /// Serves guests until the keys stop accepting connections.
     pub async fn run(self, mut guests_rx: mpsc::Receiver<IncomingGuest>) {
         let connections_max =
-            CONNECTIONS_MAX.min(host::process::descriptors::limit() / DESCRIPTOR_SHARE);
+            CONNECTIONS_MAX.min(sys::process::descriptors::limit() / DESCRIPTOR_SHARE);
         let mut tasks = JoinSet::new();
         while let Some(incoming) = guests_rx.recv().await {
             while tasks.try_join_next().is_some() {}
             let (server, has_room) = (self.clone(), tasks.len() < connections_max);
-            host::task::spawn_in(&mut tasks, async move {
+            sys::task::spawn_in(&mut tasks, async move {
                 let guest = incoming.fingerprint();
                 if let Err(error) = server.receive(incoming, has_room).await {
                     debug!(guest = guest.short(), %error, "the call of a guest has ended");

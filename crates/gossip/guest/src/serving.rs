@@ -7,14 +7,14 @@ use std::{
 };
 
 use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelTrust};
-use cluster::readiness;
-use host::journal::{Journal, SharedJournal};
+use cluster_state::readiness;
 use keys::guest_line::GuestLine;
 use memberlist::Member;
 use proxy::builtin::{ListenError, ListenState, PlaneStatus};
 use routes::{Endpoint, Route, RouteDeriver, Routes, View};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sys::journal::{Journal, SharedJournal};
 use tokio::sync::watch;
 
 use crate::{

@@ -3,7 +3,7 @@
 use std::{sync::Arc, time::Duration};
 
 use catalog::{Service, Snapshot, Timestamp};
-use cluster::peer_query::{self, Topic};
+use cluster_state::peer_query::{self, Topic};
 use health::Checks;
 
 use memberlist::{Handle, JoinError, Member};
@@ -218,7 +218,7 @@ mod tests {
                 serde_json::from_str(question).unwrap(),
             );
             assert_eq!(
-                host::json::encode_text(&answer),
+                sys::json::encode_text(&answer),
                 format!(r#"{{"failure":"{evidence}"}}"#)
             );
         }
@@ -229,12 +229,12 @@ mod tests {
             &checks_rx,
             serde_json::from_str(question).unwrap(),
         );
-        assert_eq!(host::json::encode_text(&answer), r#"{"history":[]}"#);
+        assert_eq!(sys::json::encode_text(&answer), r#"{"history":[]}"#);
     }
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use host::released::{assert_messages_survive, gossip};
+        use sys::released::{assert_messages_survive, gossip};
         assert_messages_survive::<PeerQuestion>(gossip("history-question"));
         assert_messages_survive::<PeerAnswer>(gossip("history-answer"));
     }

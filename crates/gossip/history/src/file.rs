@@ -3,7 +3,7 @@
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
-use host::files::state_file::{Kind, StateDirectory, StateFile};
+use sys::files::state_file::{Kind, StateDirectory, StateFile};
 
 use crate::{Event, History, store::EVENTS_MAX};
 
@@ -64,7 +64,7 @@ pub(super) fn write(
 fn encode(header: &str, events: &[Arc<Event>]) -> Vec<u8> {
     let mut content = Vec::from(header);
     for event in events {
-        content.extend(host::json::encode(event));
+        content.extend(sys::json::encode(event));
         content.push(b'\n');
     }
     content
@@ -118,7 +118,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             let events = load(directory);
             let began = events[0].at;
             write(directory, &History::of(events, began), None).unwrap();

@@ -3,15 +3,15 @@
 use std::{sync::Arc, time::Duration, time::SystemTime};
 
 use catalog::{Change, Status, Timestamp};
-use cluster::state_machine::MemberChange;
+use cluster_state::state_machine::MemberChange;
 use health::{CheckEvidence, Checks};
-use host::{
+use memberlist::NodeState;
+use routes::{View, routing_begins};
+use sys::{
     files::state_file::StateDirectory,
     journal::{Cursor, Missed},
     task::{blocking, until},
 };
-use memberlist::NodeState;
-use routes::{View, routing_begins};
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 use tracing::info;
@@ -143,7 +143,7 @@ impl Recorder {
 
 #[cfg(test)]
 mod tests {
-    use host::journal::{Journal, SharedJournal};
+    use sys::journal::{Journal, SharedJournal};
 
     use super::*;
     use crate::event::tests::{apply, record};

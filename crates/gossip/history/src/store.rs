@@ -6,7 +6,7 @@ use std::{
 };
 
 use catalog::{Snapshot, Status, Timestamp};
-use host::journal::Journal;
+use sys::journal::Journal;
 
 use crate::{Event, Incident};
 
@@ -34,7 +34,7 @@ impl History {
     }
 
     pub(super) fn journal(&self) -> MutexGuard<'_, Journal<Arc<Event>>> {
-        host::lock(&self.0)
+        sys::lock(&self.0)
     }
 
     /// Appends an event, and drops old ones.

@@ -9,14 +9,14 @@
 
 use std::{sync::Arc, time::Duration};
 
-use cluster::member_meta;
+use cluster_state::member_meta;
 use futures_util::future::join_all;
-use host::{
+use memberlist::{Handle, Member};
+use rand::{RngExt as _, seq::IndexedRandom as _};
+use sys::{
     backoff::{Backoff, jittered},
     task::{blocking, until},
 };
-use memberlist::{Handle, Member};
-use rand::{RngExt as _, seq::IndexedRandom as _};
 use tokio::time::{Instant, sleep, timeout};
 use tracing::info;
 

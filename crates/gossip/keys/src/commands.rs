@@ -9,10 +9,10 @@ use std::{
 };
 
 use catalog::{Fingerprint, GuestAccess, Scope, TunnelKey};
-use cluster::member_meta;
-use host::text::{some_of, suggest};
+use cluster_state::member_meta;
 use memberlist::Member;
 use serde::{Deserialize, Serialize};
+use sys::text::{some_of, suggest};
 
 use crate::{
     exchange::{Extent, Outcome, compat::lacks_host_key},
@@ -226,7 +226,7 @@ pub async fn invite_guest(store: &Arc<KeyStore>, order: GuestOrder) -> Result<Gu
 
 async fn announce(store: &Arc<KeyStore>) {
     let store = store.clone();
-    let announced = host::task::spawn(async move {
+    let announced = sys::task::spawn(async move {
         store.exchange_with_all(store.peers(), Extent::News).await;
     });
     // A silent member does not delay the line.
@@ -246,7 +246,7 @@ fn open_invitations(roster: &Roster) -> usize {
 async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
     store.require_membership()?;
     let saving = store.clone();
-    let can_save = host::task::blocking(move || saving.can_save()).await;
+    let can_save = sys::task::blocking(move || saving.can_save()).await;
     can_save.then_some(()).ok_or(CommandError::NotStored)
 }
 

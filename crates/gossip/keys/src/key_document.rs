@@ -49,7 +49,7 @@ impl StoredKeys {
 
     /// Parses the serialised form; `None` if it is invalid or of a newer version.
     pub fn decode(text: &str) -> Option<Self> {
-        let mut form: DocumentForm = host::json::decode(text).ok()?;
+        let mut form: DocumentForm = sys::json::decode(text).ok()?;
         let token = form.token.take().and_then(decode_key);
         Some(Self {
             document: form.document()?,
@@ -235,7 +235,7 @@ impl KeyDocument {
             retired: self.retired.iter().map(encode_key).collect(),
             token: token.map(encode_key),
         };
-        let encoded = Zeroizing::new(host::json::encode_text(&form));
+        let encoded = Zeroizing::new(sys::json::encode_text(&form));
         let texts = [form.key].into_iter().chain(form.next).chain(form.old);
         let texts = texts.chain(form.retired).chain(form.token);
         // The form has copies of the keys, which must not stay in freed memory.

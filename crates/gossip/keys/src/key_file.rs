@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use zeroize::Zeroizing;
 
-use host::files::secret_file;
+use sys::files::secret_file;
 
 use super::token::JoinToken;
 

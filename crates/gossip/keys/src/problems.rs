@@ -3,10 +3,10 @@
 
 use std::{path::Path, sync::Arc, time::Duration};
 
-use cluster::{join::seeds::LineSource, member_meta};
-use host::text::at_most;
+use cluster_state::{join::seeds::LineSource, member_meta};
 use memberlist::{Handle, Member};
 use problem::{Problem, Reporter};
+use sys::text::at_most;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::{
@@ -211,7 +211,7 @@ fn several_keys() -> Problem {
 
 #[cfg(test)]
 mod tests {
-    use host::files::state_file::StateDirectory;
+    use sys::files::state_file::StateDirectory;
 
     use super::*;
     use crate::{key_document::tests::token, store::tests::settings};

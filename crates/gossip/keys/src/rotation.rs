@@ -16,9 +16,9 @@ use std::{
     time::Duration,
 };
 
-use cluster::member_meta::{self, Kind};
-use host::{task::blocking, text::suggest};
+use cluster_state::member_meta::{self, Kind};
 use memberlist::{JoinErrorKind, Key, Member};
+use sys::{task::blocking, text::suggest};
 
 use crate::{
     exchange::{ExchangeError, Extent, Outcome},

@@ -57,7 +57,7 @@ pub enum Refusal {
     #[error("the hosts differ in SIDECAR_CLUSTER_NAME or SIDECAR_GOSSIP_LABEL")]
     OtherCluster,
     /// Its invitation has admitted other hosts, with these names.
-    #[error("the invitation is used up: it has admitted {}", host::text::at_most(.0, 4))]
+    #[error("the invitation is used up: it has admitted {}", sys::text::at_most(.0, 4))]
     UsedUp(Vec<String>),
     /// Its invitation has ended at this time.
     #[error("the invitation expired at {}", to_seconds(*.0))]

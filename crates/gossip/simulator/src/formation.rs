@@ -15,7 +15,7 @@ use super::{
     host::{Host, HostSettings, WallClock},
     watch::SpreadWatch,
 };
-use cluster::{
+use cluster_state::{
     member_meta::{self, MemberMeta},
     replica::Replica,
 };

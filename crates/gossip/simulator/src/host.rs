@@ -12,7 +12,7 @@ use memberlist::{
 };
 
 use super::watch::SpreadWatch;
-use cluster::{
+use cluster_state::{
     join::{self, RETRY_INTERVAL_MAX},
     member_meta,
     replica::Replica,
@@ -20,7 +20,7 @@ use cluster::{
     sync::anti_entropy,
 };
 use health::LocalUpdate;
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 
 /// Update for an instance whose check has a result.
 fn present(service: Service) -> LocalUpdate {
@@ -143,7 +143,7 @@ impl Host {
     pub(super) fn fetched(
         &mut self,
         state: &Bytes,
-        attachment: cluster::attachment_state::Attachment,
+        attachment: cluster_state::attachment_state::Attachment,
         now: Instant,
         node: &mut Node,
     ) -> Vec<StreamRequest> {

@@ -29,7 +29,7 @@ use memberlist::sim::HostId;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;
 
-use ::host::process::process_stats;
+use ::sys::process::process_stats;
 
 use self::{
     formation::{Cluster, ClusterSettings},

@@ -10,7 +10,7 @@ mod two_clusters;
 
 use std::{collections::BTreeSet, time::Duration};
 
-use ::host::test_effort::sample_or_full;
+use ::sys::test_effort::sample_or_full;
 use memberlist::sim::Faults;
 use rand::{RngExt, SeedableRng};
 use rand_pcg::Pcg64Mcg;

@@ -3,14 +3,14 @@
 use std::time::{Duration, SystemTime};
 
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
-use cluster::{
+use cluster_state::{
     member_meta::{self, Kind},
     peer_query::{self, Topic},
 };
-use host::task::blocking;
 use memberlist::{Handle, JoinError, JoinErrorKind, Member};
 use serde::{Deserialize, Serialize};
 use serde_json::value::{RawValue, to_raw_value};
+use sys::task::blocking;
 
 use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
 
@@ -135,7 +135,7 @@ fn read(answer: Result<Box<RawValue>, JoinError>) -> Result<HostReport, String> 
         JoinErrorKind::Unsupported => "its agent does not count traffic".to_owned(),
         _ => error.reason,
     })?;
-    host::json::decode(answer.get()).map_err(|_| "malformed response".to_owned())
+    sys::json::decode(answer.get()).map_err(|_| "malformed response".to_owned())
 }
 
 /// Returns the bytes that one summary costs the network.
@@ -145,7 +145,7 @@ fn transferred_bytes(own: &HostReport, peers: &Peers) -> usize {
         .map(|answer| answer.get().len() + QUESTION_BYTES)
         .sum();
     // The own report is part of the summary, which is sent to the page at the same rate.
-    of_peers + host::json::encode(own).len()
+    of_peers + sys::json::encode(own).len()
 }
 
 /// Returns the time between two summaries at which they cost little, however large the cluster is.
@@ -209,7 +209,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use host::released::{assert_messages_survive, gossip};
+        use sys::released::{assert_messages_survive, gossip};
         assert_messages_survive::<PeerQuestion>(gossip("traffic-question"));
         assert_messages_survive::<HostReport>(gossip("traffic-answer"));
     }

@@ -24,7 +24,7 @@ impl ClusterTraffic {
             return (question, peers);
         }
         let hour = hour.clone();
-        let planning = host::task::blocking(move || {
+        let planning = sys::task::blocking(move || {
             let (question, members) = plan(&hour, question, &peers);
             (question, members, peers)
         });
@@ -42,7 +42,7 @@ impl ClusterTraffic {
 /// Returns the second question and its receivers.
 fn plan(hour: &Hour, mut question: Question, peers: &Peers) -> (Question, Vec<Member>) {
     let reports = Vec::from_iter(peers.iter().filter_map(|(member, answer)| {
-        let report: HostReport = host::json::decode(answer.as_ref().ok()?.get()).ok()?;
+        let report: HostReport = sys::json::decode(answer.as_ref().ok()?.get()).ok()?;
         Some((member, report.services))
     }));
     let own = hour.report(&question).services;

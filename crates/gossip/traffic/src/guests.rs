@@ -8,9 +8,9 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use host::lock;
 use proxy::calls::Unit;
 use serde::{Deserialize, Serialize};
+use sys::lock;
 
 use crate::{
     hour::Sample,

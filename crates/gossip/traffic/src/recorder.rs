@@ -8,12 +8,12 @@ use std::{
 
 use catalog::Snapshot;
 use discovery::{Containers, Origin, Sources};
-use host::lock;
 use proxy::{
     calls::{Calls, Histogram, InstanceCalls, Reading, Source, Unit, Unseen},
     plane::Reports,
 };
 use routes::{Routes, View};
+use sys::lock;
 use tokio::{
     sync::{Notify, mpsc, watch},
     time::{Instant, sleep_until, timeout},

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use cluster::readiness;
+use cluster_state::readiness;
 use discovery::SourceStatus;
 use problem::Problem;
 use schemars::JsonSchema;

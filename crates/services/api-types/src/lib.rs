@@ -9,6 +9,6 @@ mod instances;
 pub mod selection;
 mod words;
 
-pub use cluster::inventories::Inventories;
+pub use cluster_state::inventories::Inventories;
 
 pub use self::{agent::*, commands::*, homes::*, instances::*, words::*};

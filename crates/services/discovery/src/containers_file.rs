@@ -12,11 +12,11 @@ use std::{
 };
 
 use catalog::{LocalHost, PrivateContainer, Protocol};
-use host::{
+use serde::{Deserialize, Serialize};
+use sys::{
     files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -120,7 +120,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             FILE.encode(&directory.load_json::<StoredContainers>(FILE).unwrap())
         });
     }

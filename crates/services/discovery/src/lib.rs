@@ -27,8 +27,8 @@ use catalog::{LocalHost, Port, Service, Timestamp};
 use tokio::sync::watch;
 
 use self::binding::Binding;
-use host::text::invisible::is_invisible;
 use net::http_client::without_credentials;
+use sys::text::invisible::is_invisible;
 
 /// Source of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]

@@ -35,7 +35,7 @@ use super::{
     CheckHeaders, CheckSpec, Instance, SourceEvent, SourceName, SourceSender, listener_url,
     status::{Sources, StatusReporter},
 };
-use host::{
+use sys::{
     files::{file_watcher::FileWatcher, user_file},
     text::invisible::is_invisible,
 };
@@ -153,7 +153,7 @@ pub fn parse(
     config: &StaticConfig,
     now: Timestamp,
 ) -> Result<StaticServices, StaticError> {
-    let targets: Option<List<StaticTarget>> = host::json::decode(text).map_err(|error| {
+    let targets: Option<List<StaticTarget>> = sys::json::decode(text).map_err(|error| {
         let (line, column) = (error.line(), error.column());
         let problem = user_file::without_value(&error.to_string());
         let place = format!(" at line {line} column {column}");
@@ -284,7 +284,7 @@ fn stable_id(service: &Service) -> String {
         add(&[0xff]);
     }
     add(&[0; 8]);
-    let hash = host::fnv1a(bytes);
+    let hash = sys::fnv1a(bytes);
     format!("{:012x}", (hash >> 48) ^ (hash & 0xffff_ffff_ffff))
 }
 

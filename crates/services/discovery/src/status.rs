@@ -8,10 +8,10 @@ use std::{
     time::Duration,
 };
 
-use host::text::{abridged, counted};
 use problem::{Problem, Reporter};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
+use sys::text::{abridged, counted};
 use tokio::sync::watch;
 
 use crate::{Containers, Instance, SourceName};

@@ -70,7 +70,7 @@ pub async fn run(
         shutdown,
     };
     for source in &sources {
-        host::task::spawn_in(&mut tasks, supervisor.clone().supervise(*source));
+        sys::task::spawn_in(&mut tasks, supervisor.clone().supervise(*source));
     }
     if automatic {
         supervisor.detect(sources, &mut tasks).await;
@@ -117,7 +117,7 @@ impl Supervisor {
                 if is_there && !started.contains(&source) {
                     info!(source = source.as_str(), "found a new source of services");
                     started.push(source);
-                    host::task::spawn_in(tasks, self.clone().supervise(source));
+                    sys::task::spawn_in(tasks, self.clone().supervise(source));
                 }
             }
             if has_file && error.is_none() {

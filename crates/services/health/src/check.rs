@@ -21,11 +21,11 @@ use super::{
     policy::{self, CheckPolicy},
 };
 use discovery::{Crash, EngineHealth, Instance, Remark};
-use host::{programs::shell_words, text::suggest::Vocabulary};
 use net::{
     connector::Address,
     http_client::{HeaderMap, without_credentials},
 };
+use sys::{programs::shell_words, text::suggest::Vocabulary};
 
 /// Labels of a check's kind and arguments, and the prefix of those with header fields.
 const KIND: &str = "HealthCheck";

@@ -37,9 +37,9 @@ use super::{
 };
 use crate::status::{CheckEvidence, CheckStatus, Damped, whole_millis};
 use discovery::{Guidance, Instance, Remark, SourceEvent, SourceName, wall_clock};
-use host::{log::repeated_failure::RepeatedFailure, task::until};
 use net::bind_address;
 use problem::{Problem, Reporter};
+use sys::{log::repeated_failure::RepeatedFailure, task::until};
 
 /// Capacity of the queue of outcomes; tasks wait while it is full.
 const OUTCOMES_MAX: usize = 256;

@@ -95,7 +95,7 @@ async fn call(
         .await?
         .map_err(broken)?;
     // The connection ends with this function; its errors also reach the sender.
-    let _connection = AbortOnDropHandle::new(host::task::spawn(async move {
+    let _connection = AbortOnDropHandle::new(sys::task::spawn(async move {
         let _ = connection.await;
     }));
     let request = request(target)?;

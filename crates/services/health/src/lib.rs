@@ -2,7 +2,7 @@
 //!
 //! `inventory` merges the events of the sources, and `check` (with `arguments` and `policy`) turns the
 //! owner's settings into a plan. One task per instance runs it (`probe`, with `grpc`, `tcp` and
-//! `host::programs::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
+//! `sys::programs::command`) when it is due (`schedule`). `trial` keeps the default check from ports that do not
 //! speak HTTP, and `listening` finds out why a container refuses connections. `flap_damping` derives the
 //! status from the results, and `engine` sends changes to the catalog's writer.
 //! On a host behind NAT, `nat` finds the way to each port, for checks and routes.
@@ -36,8 +36,8 @@ use self::probe::Prober;
 pub use self::status::{CheckEvidence, CheckResults, CheckStatus, Checks, Damped};
 pub use self::{check::remarks, engine::preview};
 use discovery::{Listeners, SourceEvent, SourceName};
-use host::programs::reaper::ProcessReaper;
 use net::connector::Dialer;
+use sys::programs::reaper::ProcessReaper;
 
 /// Update about an instance of this host, for the catalog's writer.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -114,7 +114,7 @@ pub async fn run(
 ) {
     let orphans = ProcessReaper::default();
     let probe = Prober::new(dialer, orphans.clone());
-    let _orphans = AbortOnDropHandle::new(host::task::spawn(orphans.run(shutdown.clone())));
+    let _orphans = AbortOnDropHandle::new(sys::task::spawn(orphans.run(shutdown.clone())));
     engine::run(config, probe, events_rx, updates_tx, shutdown).await;
 }
 

@@ -17,8 +17,8 @@ use tokio::{
 };
 
 use discovery::Instance;
-use host::backoff::Backoff;
 use net::{container_sockets::ContainerProcess, half_open};
+use sys::backoff::Backoff;
 
 /// First and longest pause between two examinations. The kernel searches all its connections for each.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
@@ -130,7 +130,7 @@ impl Container {
                 Err(_) => false,
             };
             let (id, known) = (self.id.clone(), *process);
-            let found = host::task::spawn_blocking(move || find_listeners(&id, known)).await;
+            let found = sys::task::spawn_blocking(move || find_listeners(&id, known)).await;
             let state = match found.ok().flatten() {
                 Some((found, listeners)) => {
                     *process = Some(found);

@@ -15,11 +15,11 @@ use std::{
 
 use catalog::{LocalHost, Protocol, Service};
 use discovery::{Instance, listener_url};
-use host::{backoff::Backoff, process::descriptors::is_shortage};
 use net::{
     bind_address, connector::Address, hairpin, half_open, http_client::url_address,
     interfaces::source_towards,
 };
+use sys::{backoff::Backoff, process::descriptors::is_shortage};
 use tokio::{
     sync::watch,
     time::{sleep, timeout},
@@ -125,7 +125,7 @@ impl NatPorts {
                     public: SocketAddr::new(public, port.1),
                     container: publisher.and_then(|network| network.addresses.first().copied()),
                 };
-                let task = host::task::spawn(tester.run(self.ways_tx.clone()));
+                let task = sys::task::spawn(tester.run(self.ways_tx.clone()));
                 Test {
                     users: BTreeSet::new(),
                     _task: AbortOnDropHandle::new(task),

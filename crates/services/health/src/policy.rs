@@ -4,7 +4,7 @@
 use std::{ops::RangeInclusive, time::Duration};
 
 use discovery::{CheckSpec, Remark};
-use host::text::values::{parse_duration, print_duration};
+use sys::text::values::{parse_duration, print_duration};
 
 /// Labels of the settings, and their meaning.
 pub(super) const INTERVAL: (&str, &str) = ("HealthCheckInterval", "health check interval");

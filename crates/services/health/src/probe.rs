@@ -8,14 +8,14 @@ use super::{
     tcp::{self, ListenerState},
 };
 use discovery::{Crash, Remark};
-use host::process::descriptors::is_caused_by_shortage;
-use host::programs::{
-    command::{self, CommandError},
-    reaper::ProcessReaper,
-};
 use net::{
     connector::{Address, Deadline, DialError, Dialer},
     http_client::{HeaderMap, HttpClient, HttpError, without_credentials},
+};
+use sys::process::descriptors::is_caused_by_shortage;
+use sys::programs::{
+    command::{self, CommandError},
+    reaper::ProcessReaper,
 };
 
 /// The result of a check that passed.

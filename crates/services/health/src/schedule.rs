@@ -8,7 +8,7 @@
 
 use std::time::Duration;
 
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 use tokio::time::Instant;
 
 /// Pause after the first failed check of a new instance. It doubles with every failure, up to the
@@ -32,7 +32,7 @@ impl Schedule {
     /// repeated.
     pub(super) fn new(interval: Duration, id: &str) -> Self {
         // Ids that differ little differ only in the low bits of the hash.
-        let hash = host::fnv1a(id.bytes());
+        let hash = sys::fnv1a(id.bytes());
         let phase = u32::try_from((hash ^ (hash >> 32)) & 0xffff).unwrap_or_default();
         let first_wait = interval / 2 + (interval / 2 / (1 << 16)) * phase;
         Self {

@@ -13,8 +13,8 @@ use tokio::{
     time::{Instant, timeout, timeout_at},
 };
 
-use host::process::descriptors::is_shortage;
 use net::{connector::Deadline, half_open};
+use sys::process::descriptors::is_shortage;
 
 /// Timeout for a connection to the container; the bridge of a local engine takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);

@@ -1,8 +1,8 @@
 //! The homes of data in routes, and the problems of services whose data is on several hosts.
 
 use catalog::{Homes, LocalHost};
-use host::text::at_most;
 use problem::{Problem, shell_word};
+use sys::text::at_most;
 
 use super::{Exclusion, NamedServices, instance_token};
 

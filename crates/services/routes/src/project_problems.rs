@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use catalog::{Coverage, LocalHost, Snapshot, Uncovered};
-use host::text::at_most;
 use problem::{Problem, Severity, shell_word};
+use sys::text::at_most;
 
 use super::{DATA_PART, NamedServices, missing_services};
 

@@ -7,7 +7,7 @@ use std::{
     time::Duration,
 };
 
-use cluster::locks::{self, Outcome};
+use cluster_state::locks::{self, Outcome};
 use discovery::docker::stand_in_callers::StandInCallers;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
 use net::linux::job_lock::{self, Question, Reply, Request, SOCKET_NAME};

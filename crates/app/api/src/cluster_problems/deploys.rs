@@ -5,21 +5,21 @@ use std::{
     time::{Duration, SystemTime},
 };
 
+use api_types::{
+    Instance,
+    deploys::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus},
+};
 use discovery::docker::{
     deployed::{self, DeployedContainer, History},
     images::{self, ServiceImage},
 };
 use docker::DockerClient;
-use documents::{
-    Instance,
-    deploys::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus},
-};
-use host::{
+use routes::View;
+use serde::{Deserialize, Serialize};
+use sys::{
     files::state_file::{Kind, StateDirectory, StateFile},
     task::blocking,
 };
-use routes::View;
-use serde::{Deserialize, Serialize};
 use tokio::{
     sync::{Mutex, Notify, watch},
     time::timeout,
@@ -287,7 +287,7 @@ mod tests {
 
     #[test]
     fn files_of_releases_open_whole() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             let records: Records = directory.load_json(FILE).unwrap();
             FILE.encode(&records)
         });

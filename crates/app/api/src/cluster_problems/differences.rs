@@ -2,12 +2,12 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use documents::{
+use api_types::{
     DeployProgress, DifferenceKind,
     deploys::{ContainerStatus, ServiceStatus},
 };
-use host::text::{abridged, some_of};
 use problem::Problem;
+use sys::text::{abridged, some_of};
 
 use crate::schema::ClusterProblems;
 

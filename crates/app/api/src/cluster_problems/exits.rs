@@ -7,7 +7,7 @@ use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration
 
 use discovery::docker::{compose::ONE_OFF, project};
 use docker::{DockerClient, EngineError, EngineEvent, EventAction, LastRun, RunTracker, short_id};
-use host::lock;
+use sys::lock;
 use tokio::time::sleep;
 
 /// Delay before the next subscription after a failure.

@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use catalog::{Service, Snapshot};
-use host::text::at_most;
 use problem::Problem;
+use sys::text::at_most;
 
 /// Time before a leave in which the end of an instance counts as a part of it.
 const FAREWELL: Duration = Duration::from_secs(10);

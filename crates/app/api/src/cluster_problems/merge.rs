@@ -1,9 +1,9 @@
 //! The document of `/api/v2/problems`, from the answers of all hosts. Pure.
 
+use api_types::deploys::ServiceStatus;
 use catalog::Timestamp;
-use documents::deploys::ServiceStatus;
-use host::text::at_most;
 use problem::{Problem, Severity};
+use sys::text::at_most;
 
 use super::{differences, dropped_hosts, host_report::HostReport, releases};
 use crate::schema::{ClusterProblem, ClusterProblems};

@@ -23,17 +23,17 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use cluster::{
+use api_types::deploys::ServiceStatus;
+use cluster_state::{
     member_meta,
     peer_query::{self, Topic},
 };
-use documents::deploys::ServiceStatus;
 use futures_util::future::join_all;
-use host::files::state_file::StateDirectory;
 use memberlist::{Handle, JoinErrorKind};
 use problem::Problem;
 use routes::View;
 use serde::{Deserialize, Serialize};
+use sys::files::state_file::StateDirectory;
 use tokio::{
     sync::{Mutex, watch},
     time::Instant,
@@ -247,7 +247,7 @@ impl ProblemReader {
 
 #[cfg(test)]
 mod tests {
-    use host::released::{assert_messages_survive, gossip};
+    use sys::released::{assert_messages_survive, gossip};
 
     use super::*;
 

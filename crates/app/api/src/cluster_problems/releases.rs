@@ -2,12 +2,12 @@
 //!
 //! Two builds of the same source have different IDs, so only their revisions can show that they differ.
 
+use api_types::deploys::ProjectRevision;
 use catalog::Timestamp;
 use discovery::docker::images::ServiceImage;
-use documents::deploys::ProjectRevision;
-use host::text::{abridged, at_most};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
+use sys::text::{abridged, at_most};
 
 use crate::{durations::span, schema::ClusterProblems};
 

@@ -1,8 +1,8 @@
 //! Steps for a service with the labels `Sticky`, `SidecarBackup` or `OnUnhealthy`.
 
 use catalog::Sticky;
-use host::text::at_most;
 use problem::{Finding, Problem};
+use sys::text::at_most;
 
 use super::{LISTED_MAX, World};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};

@@ -1,8 +1,8 @@
 //! Explanation of one instance, from its container to its clients.
 
 use catalog::Status;
-use host::text::counted;
 use problem::{Finding, Mark, Problem, shell_word};
+use sys::text::counted;
 
 use super::{
     DOCTOR, World, as_step, balancing, has_failed, loopback, part,

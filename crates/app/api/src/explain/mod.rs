@@ -20,9 +20,9 @@ mod world;
 
 use std::collections::BTreeSet;
 
-use host::text::counted;
 use problem::{Finding, Mark, Problem};
 use routes::MODE_PART;
+use sys::text::counted;
 
 pub use self::{
     refusals::refused_clients,

@@ -2,10 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use control::kernel::KernelState;
-use host::text::counted;
+use drivers::kernel::KernelState;
 use problem::{Finding, Mark, Problem, shell_word};
 use routes::{Intake, PrivatePort};
+use sys::text::counted;
 
 use super::{DOCTOR, LISTED_MAX, World, local_ports};
 use crate::schema::{Endpoint, Mode, PlaneKind, ProxyPort, Route};

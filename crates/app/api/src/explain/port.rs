@@ -1,7 +1,7 @@
 //! Explanation of a service port: its claims and its route.
 
-use host::text::some_of;
 use problem::{Finding, Mark, Problem, shell_word};
+use sys::text::some_of;
 
 use super::{
     LISTED_MAX, World, balancing, loopback, part,

@@ -1,8 +1,8 @@
 //! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
 
-use host::text::{at_most, counted, to_millis};
 use problem::{Finding, Mark, Problem};
 use routes::{DATA_PART, REDEPLOY, restore_advice};
+use sys::text::{at_most, counted, to_millis};
 
 use super::{DOCTOR, LISTED_MAX, World, balancing, local_ports, plane::way, refusals};
 use crate::{

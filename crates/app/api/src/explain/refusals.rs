@@ -2,9 +2,9 @@
 
 use std::net::IpAddr;
 
-use host::text::counted;
 use problem::{Finding, Problem};
 use proxy::client_acl::SETTING;
+use sys::text::counted;
 
 use super::World;
 use crate::schema::{Mode, Proxy, ProxyPort, Route};

@@ -181,7 +181,7 @@ fn live_hosts_that_ignore_the_balancing_are_named() {
 fn builtin_proxy_serves_tunneled_endpoint_beside_haproxy() {
     let mut world = world();
     world.overview.proxy.plane = "haproxy".into();
-    world.local.haproxy = Some(control::haproxy::HaproxyStatus {
+    world.local.haproxy = Some(drivers::haproxy::HaproxyStatus {
         trouble: Some("it does not start".into()),
         ..Default::default()
     });

@@ -5,8 +5,8 @@ use std::collections::BTreeSet;
 
 use catalog::Scope;
 use discovery::docker::ContainerDiagnosis;
-use host::text::{at_most, suggest::similar};
 use problem::{Finding, Mark, Problem, shell_word};
+use sys::text::{at_most, suggest::similar};
 
 use super::{DOCTOR, LISTED_MAX, World, as_step, part, project};
 use crate::schema::Part;

@@ -6,11 +6,11 @@ use std::{
     time::Duration,
 };
 
+use api_types::selection::{by_id, by_name};
 use discovery::{
     SourceName,
     docker::{ContainerDiagnosis, EngineEndpoint, Naming, diagnose_containers},
 };
-use documents::selection::{by_id, by_name};
 
 use net::{public_address::is_public, resolver::Resolver};
 use problem::{Code, Finding, Mark, Problem, shell_word};

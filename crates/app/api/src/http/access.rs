@@ -30,8 +30,8 @@ use tracing::warn;
 
 use super::response::{error, with_header};
 use crate::{api_tokens::Tokens, audience::Audience, schema::CommandAccess};
-use host::log::log_limiter::LogLimiter;
 use net::{api_entrance::is_entrance, public_address::is_public};
+use sys::log::log_limiter::LogLimiter;
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
@@ -196,7 +196,7 @@ impl Access {
 
     /// Each reader of the problems makes a request, so an old problem needs no timer to end.
     fn note_forwarding(&self, client: Option<ClientAddresses>, headers: &HeaderMap, now: Instant) {
-        let mut forwarded = host::lock(&self.forwarded);
+        let mut forwarded = sys::lock(&self.forwarded);
         forwarded.take_if(|(last, _)| *last + FORWARDED_SHOWN < now);
         if is_forwarded(headers) && client.is_some_and(ClientAddresses::is_local) {
             let (last, reporter) = forwarded.get_or_insert_with(|| (now, Reporter::default()));
@@ -230,7 +230,7 @@ impl Access {
     fn log_wrong_token(&self, client: Option<ClientAddresses>) {
         let Some(client) = client else { return };
         let peer = client.peer.ip().to_canonical();
-        let mut warnings = host::lock(&self.warnings);
+        let mut warnings = sys::lock(&self.warnings);
         if warnings.allows(&peer.to_string(), Instant::now()) {
             warn!(%peer, remedy = "set the same SIDECAR_API_TOKEN", "a request has a wrong API token");
         }

@@ -8,12 +8,12 @@
 
 use std::{ops::RangeInclusive, time::Duration};
 
+use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::{
     http::{StatusCode, request::Parts},
     response::Response,
 };
 use catalog::{Snapshot, Status};
-use documents::selection::{FULL_ID_CHARS, short_id};
 use tokio::sync::oneshot;
 
 use super::{
@@ -24,12 +24,12 @@ use super::{
     response::{JSON, Outcome, body, go_string, reject},
 };
 use crate::schema::{self, InstanceStatus};
-use cluster::{
+use cluster_state::{
     replica::Commanded,
     route_ack::Applied,
     writer::{DrainOrder, DrainOutcome, DrainRequest},
 };
-use host::text::values::parse_duration;
+use sys::text::values::parse_duration;
 
 /// Timeout for the agent to accept a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);

@@ -64,7 +64,7 @@ pub(super) async fn serve(
                 Box::pin(handler.handle(&head)).await
             };
             if response.extensions().get::<StreamingResponse>().is_some() {
-                host::lock(permit).take();
+                sys::lock(permit).take();
             }
             Ok::<_, Infallible>(response)
         }

@@ -12,7 +12,7 @@ use std::{
 use axum::http::request::Parts;
 use bytes::Bytes;
 use catalog::{LocalHost, Service, Snapshot, json};
-use host::task::blocking;
+use sys::task::blocking;
 use tokio::sync::watch;
 
 use super::{
@@ -122,7 +122,7 @@ impl CachedDocuments {
     pub(super) fn of_service(&self, form: ServiceDocument, name: &str) -> Option<Bytes> {
         let services = self.service(name)?;
         // The cache holds at most one entry per service and form: names without instances have returned above.
-        let of_services = || host::lock(&self.of_services);
+        let of_services = || sys::lock(&self.of_services);
         let key = (form, name.to_owned());
         if let Some(document) = of_services().get(&key) {
             return Some(document.clone());
@@ -164,7 +164,7 @@ impl DocumentCache {
     /// Returns the documents of the newest snapshot, never of an older one than returned before.
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
         let newest = self.views_rx.borrow().clone();
-        let mut latest = host::lock(&self.latest);
+        let mut latest = sys::lock(&self.latest);
         if (newest.catalog.version, newest.routes.number) > latest.version() {
             *latest = Arc::new(CachedDocuments::of(&newest));
         }

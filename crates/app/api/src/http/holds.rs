@@ -1,11 +1,11 @@
 //! Commands by which `sidecar deploy` keeps calls from this host's new instances of a service.
 
+use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
-use cluster::{
+use cluster_state::{
     replica::{HOLDS_MAX, HoldOrder, TooManyHolds},
     writer::HoldRequest,
 };
-use documents::selection::{FULL_ID_CHARS, short_id};
 use tokio::{sync::oneshot, time::timeout};
 
 use super::{

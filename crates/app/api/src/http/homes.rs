@@ -4,9 +4,9 @@ use std::sync::Arc;
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::{HomeError, HomeReason, Service, Snapshot, Timestamp};
-use cluster::data_homes::HomeKeeper;
+use cluster_state::data_homes::HomeKeeper;
 use history::{Event, Incident, merge::ClusterEvent};
-use host::text::some_of;
+use sys::text::some_of;
 
 use super::{
     Api, MemberCommands,

@@ -7,12 +7,12 @@ use std::{collections::BTreeSet, sync::Arc, time::Duration};
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::{Service, Status};
-use cluster::{
+use cluster_state::{
     drains::drains_file::Kept,
     writer::{DrainOrder, HostDrainRequest, RoutingRequest},
 };
-use host::text::at_most;
 use routes::View;
+use sys::text::at_most;
 use tokio::{
     sync::oneshot,
     time::{Instant, timeout, timeout_at},

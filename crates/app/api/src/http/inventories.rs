@@ -1,6 +1,6 @@
 //! The documents about container engines. Those of a guest are empty.
 
-use cluster::inventories::InventoryReader;
+use cluster_state::inventories::InventoryReader;
 
 use super::Api;
 use crate::schema::{EngineIdentity, Inventories};

@@ -5,7 +5,6 @@ use std::{collections::BTreeSet, sync::Arc};
 
 use axum::http::{StatusCode, request::Parts};
 use catalog::Fingerprint;
-use host::task::blocking;
 use keys::{
     commands::{self, CommandError, GuestOrder, JoinOrder},
     rotation::{KeyChange, KeyProblems, change},
@@ -13,6 +12,7 @@ use keys::{
 };
 use problem::Problem;
 use serde::de::DeserializeOwned;
+use sys::task::blocking;
 use tokio::sync::oneshot;
 use zeroize::Zeroizing;
 
@@ -130,7 +130,7 @@ pub(super) async fn expel(
     let keys = keys(member)?.clone();
     authorise(member, &query).await?;
     // In a task of its own, since a client that leaves would end the change half way.
-    let expelling = host::task::spawn(async move { commands::expel(&keys, &subject).await });
+    let expelling = sys::task::spawn(async move { commands::expel(&keys, &subject).await });
     let report = match expelling.await {
         Ok(Ok(report)) => report,
         Ok(Err(error @ CommandError::UnknownHost { .. })) => {

@@ -1,6 +1,6 @@
 //! Connection limits. Requests and streaming watchers have separate limits, so that neither can starve the other.
 
-use host::process::descriptors;
+use sys::process::descriptors;
 
 /// Maximum number of connections without a watcher; further ones wait in the listener's backlog.
 const CONNECTIONS_MAX: usize = 1024;

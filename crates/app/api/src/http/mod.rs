@@ -68,7 +68,6 @@ use access::ClientAddresses;
 use catalog::{Service, Snapshot, Status};
 pub use envoy_v1::EnvoyV1;
 use futures_util::future::{join_all, select_all};
-use host::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
 pub use host_drain::await_withdrawal;
 pub use key_commands::JoinRequest;
 use limits::Limits;
@@ -77,6 +76,7 @@ pub use profile::Profiler;
 use request_handler::RequestHandler;
 use routes::View;
 use socket2::{SockRef, TcpKeepalive};
+use sys::{files::state_file::StateDirectory, log::repeated_failure::RepeatedFailure};
 pub use tls::{Reloader, Tls, TlsFiles};
 use tokio::{
     net::{TcpListener, TcpStream},
@@ -117,7 +117,7 @@ pub struct Api {
     /// Settings of Envoy's v1 API.
     pub envoy_v1: EnvoyV1,
     /// Destination of requests to ask all agents whether they route to instances.
-    pub routing_tx: mpsc::Sender<cluster::writer::RoutingRequest>,
+    pub routing_tx: mpsc::Sender<cluster_state::writer::RoutingRequest>,
     /// History of all agents.
     pub history: history::collect::ClusterHistory,
     /// Calls of all hosts.
@@ -163,23 +163,23 @@ pub enum Role {
 #[derive(Clone)]
 pub struct MemberCommands {
     /// Destination of drain and undrain commands.
-    pub drain_tx: mpsc::Sender<cluster::writer::DrainRequest>,
+    pub drain_tx: mpsc::Sender<cluster_state::writer::DrainRequest>,
     /// Destination of these commands for the whole host.
-    pub host_drain_tx: mpsc::Sender<cluster::writer::HostDrainRequest>,
+    pub host_drain_tx: mpsc::Sender<cluster_state::writer::HostDrainRequest>,
     /// Destination of commands for the holds of a deploy.
-    pub hold_tx: mpsc::Sender<cluster::writer::HoldRequest>,
+    pub hold_tx: mpsc::Sender<cluster_state::writer::HoldRequest>,
     /// Destination of requests for the turn of a deploy.
-    pub locks_tx: mpsc::Sender<cluster::locks::Request>,
+    pub locks_tx: mpsc::Sender<cluster_state::locks::Request>,
     /// Destination of commands to forget a dead host; `None` without gossip.
-    pub departures: Option<cluster::departures::Departures>,
+    pub departures: Option<cluster_state::departures::Departures>,
     /// Destination of commands that name the home of a service; `None` without gossip.
-    pub homes: Option<cluster::data_homes::HomeKeeper>,
+    pub homes: Option<cluster_state::data_homes::HomeKeeper>,
     /// The engines of all hosts; `None` without gossip.
-    pub inventories: Option<cluster::inventories::InventoryReader>,
+    pub inventories: Option<cluster_state::inventories::InventoryReader>,
     /// The problems and releases of all hosts; `None` without gossip.
     pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
     /// Version of the drain state last written to disk.
-    pub drains_written_rx: channel::Receiver<cluster::drains::drains_file::Written>,
+    pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::Written>,
     /// Gossip keys, if the agents of this cluster change them themselves.
     pub keys: Option<Arc<keys::store::KeyStore>>,
     /// Place of the proofs for commands about keys.
@@ -302,7 +302,7 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
             _ => None,
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
-        host::task::spawn_in(&mut connections, async move {
+        sys::task::spawn_in(&mut connections, async move {
             let stream: Box<dyn Stream> = match tls {
                 None => Box::new(stream),
                 // Without the box, each connection would keep the room for a handshake until its end.

@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
 use catalog::{Protocol, Service};
-use host::task::blocking;
 use net::connections::{Connection, InstancePort, Observer};
 use routes::View;
+use sys::task::blocking;
 use tokio::time::{Instant, sleep};
 
 /// Pause between two counts of the connections.

@@ -35,7 +35,7 @@ pub(super) async fn handle_profile(api: &Api, head: &Parts) -> Outcome {
         return reject(StatusCode::SERVICE_UNAVAILABLE, message);
     };
     let proxy = api.local.proxy().process;
-    let recorded = host::task::blocking(move || {
+    let recorded = sys::task::blocking(move || {
         let recorded = record(proxy, seconds);
         drop(lock);
         recorded

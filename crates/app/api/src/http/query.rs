@@ -7,7 +7,7 @@ use axum::{
     extract,
     http::{StatusCode, request::Parts},
 };
-use host::text::values::parse_duration;
+use sys::text::values::parse_duration;
 
 use super::response::{Outcome, Rejection, reject};
 

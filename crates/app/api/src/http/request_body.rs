@@ -31,7 +31,7 @@ impl RequestBody {
         let body = head
             .extensions
             .get()
-            .map(|Self(body)| std::mem::take(&mut *host::lock(body)));
+            .map(|Self(body)| std::mem::take(&mut *sys::lock(body)));
         let reading = to_bytes(body.unwrap_or_default(), BODY_BYTES_MAX as usize);
         let Ok(Ok(bytes)) = timeout(READ_TIMEOUT, reading).await else {
             return reject(
@@ -39,7 +39,7 @@ impl RequestBody {
                 format!("expected a complete body of at most {BODY_BYTES_MAX} bytes"),
             );
         };
-        host::json::decode(&String::from_utf8_lossy(&bytes)).or_else(|error| {
+        sys::json::decode(&String::from_utf8_lossy(&bytes)).or_else(|error| {
             reject(
                 StatusCode::BAD_REQUEST,
                 format!("the body is invalid: {error}"),

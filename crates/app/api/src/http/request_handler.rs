@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use axum::http::StatusCode;
-use host::text::counted;
+use sys::text::counted;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 

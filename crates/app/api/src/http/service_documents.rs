@@ -100,7 +100,7 @@ mod tests {
 
     /// A cluster with all cases, in which the host `b` is dead.
     fn cluster() -> Snapshot {
-        let now = cluster::writer::now();
+        let now = cluster_state::writer::now();
         let mut state = State::new("a", "lab");
         state.member_up("a", Upkeep::Membership, now);
         let mut lost = Vec::new();
@@ -158,7 +158,7 @@ mod tests {
         let occasion = Occasion {
             by: "a",
             reason: HomeReason::Restore,
-            now: cluster::writer::now().wall,
+            now: cluster_state::writer::now().wall,
             members: 1,
         };
         let mut homes = Homes::default();

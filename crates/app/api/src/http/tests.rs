@@ -34,17 +34,17 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 
 use super::{request_handler::RequestHandler, *};
-use cluster::{
+use cluster_state::{
     drains::drains_file::Written,
     writer::{DrainOrder, DrainOutcome, DrainRequest, HostDrainRequest, RoutingRequest},
 };
 use health::{CheckEvidence, CheckStatus, Checks};
-use host::journal::{Cursor, Journal, SharedJournal};
 use proxy::{
     builtin::PlaneStatus,
     plane::{Detail, Report, Reports},
 };
 use routes::Routes;
+use sys::journal::{Cursor, Journal, SharedJournal};
 
 /// Returns a recorded body. The recordings are stored with the catalog's tests, which use them for
 /// its JSON.

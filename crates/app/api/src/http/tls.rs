@@ -19,8 +19,8 @@ use tokio::{
 use tokio_rustls::{TlsAcceptor, server::TlsStream};
 use tracing::{debug, info};
 
-use host::files::{file_watcher::FileWatcher, user_file};
 use net::pem::{self, PemError};
+use sys::files::{file_watcher::FileWatcher, user_file};
 
 /// A certificate and its key, as PEM files.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -96,7 +96,7 @@ impl Reloader {
         loop {
             watcher.changed().await;
             let wanted = files.clone();
-            match host::task::blocking(move || load(&wanted)).await {
+            match sys::task::blocking(move || load(&wanted)).await {
                 Ok(config) => {
                     let is_first = self.config_tx.borrow().is_none();
                     self.config_tx.send_replace(Some(Arc::new(config)));

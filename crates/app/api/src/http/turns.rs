@@ -1,7 +1,7 @@
-//! Commands by which `sidecar deploy` takes and ends this host's turn to replace a service. See `cluster::locks`.
+//! Commands by which `sidecar deploy` takes and ends this host's turn to replace a service. See `cluster_state::locks`.
 
 use axum::http::request::Parts;
-use cluster::locks::{self, Request};
+use cluster_state::locks::{self, Request};
 use tokio::sync::oneshot;
 
 use super::{

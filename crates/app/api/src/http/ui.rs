@@ -12,7 +12,7 @@ use std::{
 use bytes::Bytes;
 use tracing::{info, warn};
 
-use host::fnv1a;
+use sys::fnv1a;
 
 use super::embedded::{Embedded, embed};
 

@@ -1,6 +1,6 @@
 //! The metric of services that differ from this host's last deploy.
 
-use documents::deploys::ServiceStatus;
+use api_types::deploys::ServiceStatus;
 
 use super::{MetricsText, label};
 

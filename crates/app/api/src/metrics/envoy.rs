@@ -1,7 +1,7 @@
 //! Metrics of the xDS server.
 
 use super::{Metrics, MetricsText};
-use control::envoy::resources::Kind;
+use drivers::envoy::resources::Kind;
 
 impl Metrics {
     pub(super) fn envoy(&self, text: &mut MetricsText) {

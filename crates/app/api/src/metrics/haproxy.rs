@@ -1,7 +1,7 @@
 //! Metrics of the HAProxy that the agent controls.
 
 use super::{Metrics, MetricsText};
-use control::haproxy::State;
+use drivers::haproxy::State;
 
 impl Metrics {
     pub(super) fn haproxy(&self, text: &mut MetricsText) {

@@ -1,7 +1,7 @@
 //! Metrics of the kernel data plane.
 
 use super::{Metrics, MetricsText, UDP, label};
-use control::kernel::KernelState;
+use drivers::kernel::KernelState;
 
 impl Metrics {
     pub(super) fn kernel(&self, text: &mut MetricsText) {

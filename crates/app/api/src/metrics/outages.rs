@@ -83,7 +83,7 @@ pub(super) mod tests {
 
     /// A cluster in which host `b` has died with the service `lost`, and host `a` has these services.
     pub(in crate::metrics) fn cluster(services: &[(String, Status)]) -> Snapshot {
-        let now = cluster::writer::now();
+        let now = cluster_state::writer::now();
         let record = |host: &str, name: &str, status| {
             let text = format!(
                 r#"{{"ID":"{name}","Name":"{name}","Hostname":"{host}","Updated":"{}"}}"#,

@@ -3,7 +3,7 @@
 use std::{sync::atomic::Ordering, time::UNIX_EPOCH};
 
 use super::{Metrics, MetricsText};
-use host::{process::process_stats, version::Version};
+use sys::{process::process_stats, version::Version};
 
 impl Metrics {
     pub(super) fn process(&self, text: &mut MetricsText) {

@@ -18,8 +18,8 @@ use tokio::{
 };
 
 use super::Metrics;
-use host::process::process_stats;
 use net::resolver::Resolver;
+use sys::process::process_stats;
 
 /// Interval between reports.
 const PERIOD: Duration = Duration::from_secs(1);

@@ -3,8 +3,8 @@
 use std::{collections::BTreeMap, net::IpAddr};
 
 use catalog::Timestamp;
-use control::kernel::KernelStatus;
-use control::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
+use drivers::kernel::KernelStatus;
+use drivers::{envoy::EnvoyStatus, haproxy::HaproxyStatus};
 use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -55,7 +55,7 @@ impl Overview {
 #[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]
 pub struct Plane {
-    #[schemars(extend("enum" = control::kinds::Kind::ALL.map(control::kinds::Kind::name)))]
+    #[schemars(extend("enum" = drivers::kinds::Kind::ALL.map(drivers::kinds::Kind::name)))]
     pub plane: PlaneKind,
     /// Address of the services on this host; null without a data plane.
     pub bind_ip: Option<IpAddr>,

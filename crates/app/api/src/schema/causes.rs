@@ -1,6 +1,6 @@
 //! The one list of reasons why a service is down or degraded, for commands, page and metrics. Pure.
 
-use host::text::at_most;
+use sys::text::at_most;
 
 use super::{Cause, CauseCode, ServiceSummary};
 

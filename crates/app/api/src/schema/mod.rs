@@ -16,16 +16,16 @@ mod routing;
 mod services;
 mod summary;
 
-pub use cluster::status::{
+pub use api_types::*;
+pub use cluster_state::status::{
     ClosedPath, ClusterStatus, Reachability, ReachabilityState, SeedStatus, UnreachableInstance,
     UnreachablePeer,
 };
 pub use discovery::{Remarked, SourceStatus};
-pub use documents::*;
 pub use guest::{GuestPort, GuestStatus, PortState};
 pub use health::CheckStatus;
-pub use host::json::encode_text as encode;
 pub use proxy::calls::Unit;
+pub use sys::json::encode_text as encode;
 pub use traffic::{
     CallerKind, CallerTraffic, InstanceTraffic, ServiceTraffic, TrafficHost, TrafficSummary,
     VersionTraffic,

@@ -19,7 +19,7 @@ use tracing::{info, warn};
 
 use super::{ListenerStatus, Settings, cookies::Cookies};
 use crate::local_state;
-use host::{
+use sys::{
     backoff::Backoff,
     journal::{Cursor, Missed},
     log::repeated_failure::RepeatedFailure,

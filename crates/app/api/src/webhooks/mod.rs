@@ -28,9 +28,9 @@ use tracing::{info, warn};
 
 use self::delivery::Delivery;
 use discovery::Listeners;
-use host::journal::SharedJournal;
 use net::http_client::{HttpClient, without_credentials};
 use routes::View;
+use sys::journal::SharedJournal;
 
 /// Maximum number of listeners, of instances and others; further ones are ignored and logged.
 const LISTENERS_MAX: usize = 256;
@@ -137,7 +137,7 @@ impl Dispatcher {
                 continue;
             }
             let delivery = Delivery::new(&listener, &url, &self.settings);
-            let task = AbortOnDropHandle::new(host::task::spawn(delivery.run()));
+            let task = AbortOnDropHandle::new(sys::task::spawn(delivery.run()));
             self.workers.insert(listener, (url, task));
         }
     }

@@ -103,7 +103,7 @@ impl Fixture {
         };
         let mut state = State::new("web-01", "lab");
         state.member_up("web-01", Upkeep::Membership, now);
-        let changes = SharedJournal::new(host::journal::Journal::new(256));
+        let changes = SharedJournal::new(sys::journal::Journal::new(256));
         let view = View::of(state.snapshot().clone());
         let (views_tx, views_rx) = watch::channel(Arc::new(view));
         let (listeners_tx, listeners_rx) = watch::channel(Listeners::new());

@@ -9,16 +9,16 @@ use std::{
 };
 
 use clap::Args;
-use host::{
-    files::{secret_file, user_file},
-    text::invisible,
-};
 use hyper::header::HeaderValue;
 use net::{
     connector::Address,
     http_client::{check_url, without_credentials},
 };
 use problem::Error;
+use sys::{
+    files::{secret_file, user_file},
+    text::invisible,
+};
 
 /// Default port of the API.
 const PORT: u16 = 7777;

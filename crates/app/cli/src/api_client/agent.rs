@@ -4,7 +4,6 @@
 use std::{io, marker::PhantomData, time::Duration};
 
 use config::environment;
-use host::files::user_file;
 use hyper::header::{AUTHORIZATION, HeaderMap, HeaderName, HeaderValue};
 use net::{
     api_beacon,
@@ -16,6 +15,7 @@ use net::{
 use problem::{Code, Error, Exit, Problem};
 use rustls::pki_types::CertificateDer;
 use serde::de::DeserializeOwned;
+use sys::files::user_file;
 
 use super::{
     address::{Connection, Place, Trust},
@@ -65,7 +65,7 @@ impl<T: DeserializeOwned> Document<T> {
 
     /// Deserialises the document as another type, such as one that keeps all keys.
     pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
-        host::json::decode(&self.text).map_err(|error| {
+        sys::json::decode(&self.text).map_err(|error| {
             let problem = Problem::failed(
                 "agent",
                 format!("unexpected response from {}", self.url),
@@ -298,7 +298,7 @@ pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
 
 /// Extracts the message of an error document as one printable line.
 fn message(document: &str) -> Option<String> {
-    let value: serde_json::Value = host::json::decode(document).ok()?;
+    let value: serde_json::Value = sys::json::decode(document).ok()?;
     Some(printable(value.get("message")?.as_str()?))
 }
 

@@ -7,10 +7,10 @@ use api::schema::{
     Joined, encode,
 };
 use catalog::HomeReason;
-use host::text::values::print_duration;
 use keys::store::command_proof::Proof;
 use net::percent_encoded;
 use problem::Error;
+use sys::text::values::print_duration;
 
 use super::{
     agent::{Agent, Document, with_query},

@@ -12,10 +12,10 @@ use api::schema::{
     InstanceDetail, InstanceStatus, Instances, Inventories, Local, Named, Overview, Proxy, Routes,
     Services, Settings, TrafficSummary, Waited,
 };
-use host::text::values::print_duration;
 use net::percent_encoded;
 use problem::{Error, Exit};
 use serde::{Deserialize, de::DeserializeOwned};
+use sys::text::values::print_duration;
 
 use super::agent::{Agent, Document, with_query};
 

@@ -12,10 +12,10 @@ use config::{
     user_directories,
     variables::{BIND_PORT, HAPROXY_DIR, STATE_DIR, is_setting},
 };
-use host::programs::command::SECRETS;
 use keys::key_file::GossipKeys;
 use net::api_beacon;
 use serde::{Deserialize, Serialize};
+use sys::programs::command::SECRETS;
 
 use super::{address::Connection, agent::Agent};
 use crate::terminal::text::printable;

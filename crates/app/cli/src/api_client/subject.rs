@@ -6,7 +6,7 @@
 //! If the choice between the two matters, a message gives the container's ID.
 
 use api::schema::{Container, Named};
-use documents::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
+use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 
 use super::agent::Agent;
 use crate::terminal::output::tell;

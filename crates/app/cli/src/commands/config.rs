@@ -5,8 +5,8 @@ use config::{
     print::{self, UNUSABLE, indented},
     unusable,
 };
-use host::text::counted;
 use problem::{Finding, Mark};
+use sys::text::counted;
 
 use crate::{
     api_client::settings::{Comparison, LocalAgent},

@@ -1,9 +1,9 @@
 //! The commands that deploy Compose projects. They have their own entry point, so that the minimal build can leave them out.
 
 use clap::Subcommand;
-#[cfg(target_os = "linux")]
-use fleet::session;
 use futures_util::future::LocalBoxFuture;
+#[cfg(target_os = "linux")]
+use multi_host::session;
 use problem::{Error, Exit};
 
 #[cfg(target_os = "linux")]

@@ -3,7 +3,7 @@
 use api::schema::{Home, HomeChange, Homes, Instance, encode};
 use catalog::HomeReason;
 use clap::Args;
-use cluster::data_homes::older_agents_problem;
+use cluster_state::data_homes::older_agents_problem;
 use problem::{Error, Exit, shell_word};
 
 use crate::{

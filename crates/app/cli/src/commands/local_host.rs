@@ -9,14 +9,14 @@ use api::schema::{
     deploys::{DeployEvent, DeployGoal, ServiceStatus},
 };
 use catalog::{HomeReason, Status};
-use cluster::data_homes::older_agents_problem;
+use cluster_state::data_homes::older_agents_problem;
 use compose::{
     console::Console, deploy::effects::is_away, plan::ClusterFacts, preparation::Cluster,
 };
 use discovery::SourceName;
 use docker::EngineKind;
-use fleet::{messages::Description, session::machine::Member};
 use history::Incident;
+use multi_host::{messages::Description, session::machine::Member};
 use problem::{Error, Problem};
 
 use crate::{

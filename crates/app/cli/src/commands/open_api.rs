@@ -5,9 +5,9 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use api::schema::Overview;
-use host::text::values::parse_bool;
 use net::{interfaces::interfaces, public_address::is_public};
 use problem::Problem;
+use sys::text::values::parse_bool;
 
 use crate::{
     api_client::{agent::Agent, settings::Settings},

@@ -1,7 +1,7 @@
 //! Text of `sidecar static check`. Pure.
 
 use catalog::Port;
-use host::text::counted;
+use sys::text::counted;
 
 use crate::{
     static_check::Preview,

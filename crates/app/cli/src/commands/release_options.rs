@@ -4,7 +4,7 @@ use std::{num::NonZeroUsize, time::Duration};
 
 use clap::Args;
 use compose::options::DeployOptions;
-use host::text::values::parse_duration;
+use sys::text::values::parse_duration;
 
 use super::drain::duration_up_to;
 

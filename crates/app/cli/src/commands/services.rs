@@ -7,10 +7,10 @@ use api::schema::{
     ServiceSummary, Services,
 };
 use clap::{Args, ValueEnum};
-use host::text::suggest::similar;
 use problem::{Code, Error, Exit, shell_word};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use sys::text::suggest::similar;
 
 use super::{projects, traffic::Failing};
 use crate::{

@@ -5,8 +5,8 @@ use std::{collections::BTreeMap, time::Duration};
 use ::traffic::WINDOWS;
 use api::schema::{ServiceTraffic, Services, TrafficSummary, Unit, encode};
 use clap::{Args, ValueEnum, builder::PossibleValuesParser};
-use host::text::counted;
 use problem::{Error, Exit};
+use sys::text::counted;
 use tokio::time::{Instant, sleep_until};
 
 use super::{

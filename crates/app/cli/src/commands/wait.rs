@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use api::schema::{Instance, Services, WaitOutcome, Waited, WaitedInstance};
 use clap::Args;
-use host::text::values::print_duration;
 use problem::{Error, Exit};
+use sys::text::values::print_duration;
 use tokio::time::{Instant, sleep};
 
 use super::{

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, time::Duration};
 
 use api::schema::{Change, Hosts, InstanceStatus};
 use clap::Args;
-use host::backoff::Backoff;
 use problem::{Error, Exit};
+use sys::backoff::Backoff;
 use tokio::time::{Instant, sleep};
 
 use super::until_interrupted;
@@ -83,7 +83,7 @@ impl Options {
         let is_wanted = |name: &String| self.service.as_ref().is_none_or(|wanted| wanted == name);
         match event.name.as_str() {
             "reset" => tell(MISSED),
-            "change" => match host::json::decode::<Change>(&event.data) {
+            "change" => match sys::json::decode::<Change>(&event.data) {
                 Ok(change) if !is_wanted(&change.instance.name) => {}
                 // Line ends in JSON can only occur between tokens.
                 Ok(_) if self.json => output.json(&event.data.replace(['\n', '\r'], " "))?,

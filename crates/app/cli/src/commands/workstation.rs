@@ -6,10 +6,10 @@ use std::{
 };
 
 use compose::files::names::MAIN_NAMES;
-use fleet::project::Settings;
-use host::files::user_file;
+use multi_host::project::Settings;
 use net::api_beacon;
 use problem::{Problem, shell_word};
+use sys::files::user_file;
 
 use crate::packaged::SETTINGS_FILE;
 

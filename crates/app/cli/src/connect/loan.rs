@@ -38,7 +38,7 @@ pub(super) async fn lend(
     port: PortKey,
 ) -> Result<SocketAddr, Error> {
     let failure = |error| failure(service, port.1, &error);
-    let directory = match directory.container == host::process::container::own_id() {
+    let directory = match directory.container == sys::process::container::own_id() {
         true => directory.path.clone(),
         false => match engine::host_path(&engine::docker(), directory).await {
             Ok(path) => path,
@@ -66,7 +66,7 @@ pub(super) async fn lend(
             Err(_) => sleep(RETRY).await,
         }
     };
-    host::task::spawn(loan.renew(channel));
+    sys::task::spawn(loan.renew(channel));
     Ok(address)
 }
 

@@ -7,15 +7,15 @@ use api::{
     local_status::LocalStatus,
     schema::{Plane, StandInDirectory},
 };
-use cluster::{
+use cluster_state::{
     route_ack::{Applied, Confirmation},
     writer::RoutingRequest,
 };
 use config::Config;
 use guest::{Outputs, Serving, StatusReader};
-use host::journal::Cursor;
 use net::{api_beacon, api_entrance::ApiEntrance};
 use proxy::plane::Reports;
+use sys::journal::Cursor;
 use tokio::{net::TcpListener, sync::mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -38,7 +38,7 @@ impl LocalApi {
     ) -> Self {
         let views_rx = outputs.views_tx.subscribe();
         let event_log = Arc::new(EventLog::starting_now());
-        host::task::spawn(event_log.clone().run(Cursor::new(&outputs.changes)));
+        sys::task::spawn(event_log.clone().run(Cursor::new(&outputs.changes)));
         let (routing_tx, routing_rx) = mpsc::channel(1);
         let api = Api {
             hosts: Arc::new(Hosts::new(views_rx.clone(), outputs.members_tx.subscribe())),
@@ -66,11 +66,11 @@ impl LocalApi {
             ready_rx: outputs.awaited_tx.subscribe(),
             event_log,
             proxy: Plane {
-                plane: control::kinds::Kind::Builtin.name().into(),
+                plane: drivers::kinds::Kind::Builtin.name().into(),
                 bind_ip: Some(Serving::BIND),
                 stand_ins: stand_in_directory.map(|directory| StandInDirectory {
                     path: directory.display().to_string(),
-                    container: host::process::container::own_id(),
+                    container: sys::process::container::own_id(),
                     locks: false,
                 }),
             },
@@ -109,9 +109,9 @@ impl LocalApi {
                 "{wanted} is taken: other commands reach this guest with --addr {address}"
             );
         }
-        host::task::spawn(confirm_routes(self.name(), self.routing_rx));
-        host::task::spawn(http::poll_status(self.api.clone()));
-        host::task::spawn(async move {
+        sys::task::spawn(confirm_routes(self.name(), self.routing_rx));
+        sys::task::spawn(http::poll_status(self.api.clone()));
+        sys::task::spawn(async move {
             let _beacon = api_beacon::publish(address);
             http::serve(vec![listener], self.api, CancellationToken::new()).await;
         });

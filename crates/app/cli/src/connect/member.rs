@@ -10,7 +10,7 @@ use std::{
 
 use api::schema::{Plane, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
-use cluster::readiness;
+use cluster_state::readiness;
 use guest::{MemberPort, MemberService, Outputs, PortForward};
 use problem::{Error, Exit, Problem};
 use routes::PortKey;

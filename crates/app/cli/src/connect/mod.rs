@@ -19,7 +19,6 @@ use guest::{
     GuestPort, GuestStatus, Outputs, PortForward, PortState, Search, Serving, StatusReader,
     Subscriber,
 };
-use host::process::raise_descriptor_limit;
 use keys::{guest_connection::GuestHost, trust::Refusal};
 use net::{connector::Dialer, resolver::Resolver};
 use problem::{Error, Exit, Problem};
@@ -27,6 +26,7 @@ use proxy::{
     builtin::{self, BuiltinPlane},
     plane::Planes,
 };
+use sys::process::raise_descriptor_limit;
 use tokio::{
     sync::{mpsc, watch},
     task::JoinHandle,
@@ -146,7 +146,7 @@ async fn connect(
     output.lines(&[heading])?;
     output.table(&report::table(&first.ports))?;
     if has_program {
-        host::task::spawn(async move { tell(&following.await.to_string()) });
+        sys::task::spawn(async move { tell(&following.await.to_string()) });
         return Ok(End::OfProgram(program::run(&options.program, stops).await));
     }
     tokio::select! {
@@ -185,7 +185,7 @@ fn start_on_member(
         role: Role::Member(member.hostname.clone()),
         following: Box::pin(member.follow(forwards, outputs)),
     };
-    (session, host::task::spawn(planes.drive(plane)))
+    (session, sys::task::spawn(planes.drive(plane)))
 }
 
 /// Starts the proxy and the recorder of its calls. Returns the session, and the task of its proxy.
@@ -209,7 +209,7 @@ fn start_guest(
     };
     let (plane, planes) = local_proxy(plane_options, &outputs, proxy_shutdown);
     let (paths, plane_rx) = (plane.paths(), plane.status());
-    let proxy = host::task::spawn(planes.drive(plane));
+    let proxy = sys::task::spawn(planes.drive(plane));
 
     let (traffic, (member_tx, calls_rx)) = (HostTraffic::default(), mpsc::channel(READINGS_MAX));
     let recorder = Recorder {
@@ -218,7 +218,7 @@ fn start_guest(
         planes: planes.reports.clone(),
         member_tx: Some(member_tx),
     };
-    host::task::spawn(recorder.run(traffic.clone()));
+    sys::task::spawn(recorder.run(traffic.clone()));
 
     let status_reader = outputs.status_reader(plane_rx);
     let local_api = LocalApi::new(

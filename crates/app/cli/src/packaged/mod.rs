@@ -81,7 +81,7 @@ impl Packaged {
     /// Returns the configuration of the service. A file that cannot be read is a failure without errors.
     pub(crate) fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
         match &self.settings {
-            Ok(settings) => settings.resolve(&host::hostname(), &keys::store::join_line_file::read),
+            Ok(settings) => settings.resolve(&sys::hostname(), &keys::store::join_line_file::read),
             Err(_) => Err(Vec::new()),
         }
     }

@@ -6,7 +6,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::programs::{
+use sys::programs::{
     program_output::{output_within, piped},
     shell_words,
 };

@@ -5,7 +5,7 @@ use std::{
     sync::Mutex,
 };
 
-use host::lock;
+use sys::lock;
 
 /// Height of a terminal that reports none.
 const DEFAULT_HEIGHT: usize = 24;

@@ -9,8 +9,8 @@ use std::{
     time::Duration,
 };
 
+use api_types::InstanceStatus;
 use clap::builder::StyledStr;
-use documents::InstanceStatus;
 use problem::{Error, Exit};
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 

@@ -1,9 +1,9 @@
 //! Formatting for terminals: sanitised text from the network, ages and durations. Pure.
 
 pub(crate) use api::durations::{age, millis};
-pub(crate) use host::text::to_millis;
 use problem::printable::escaped;
 pub(crate) use problem::printable::message as printable_message;
+pub(crate) use sys::text::to_millis;
 
 /// Maximum length of one printed text, in characters: a name may be as long as a record.
 const CHARS_MAX: usize = 400;
@@ -52,7 +52,7 @@ pub(crate) fn printable_json(document: &str) -> String {
 
 /// Lists the first few names, made printable, and the number of the others.
 pub(crate) fn some_of(names: &[String]) -> String {
-    host::text::at_most(names.iter().map(|name| printable(name)), NAMED_MAX)
+    sys::text::at_most(names.iter().map(|name| printable(name)), NAMED_MAX)
 }
 
 /// Formats a number with two or more significant digits.

@@ -132,8 +132,8 @@ fn shell_words(command: &str) -> impl Iterator<Item = &str> {
 #[cfg(test)]
 mod tests {
     use expect_test::expect;
-    use host::programs::shell_words;
     use proptest::prelude::*;
+    use sys::programs::shell_words;
 
     use super::*;
 

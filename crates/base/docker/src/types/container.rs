@@ -7,7 +7,7 @@ use serde::{Deserialize, Deserializer};
 use serde_json::Value;
 
 use super::{mount::ContainerMount, state::ContainerState};
-use host::text::invisible::is_invisible;
+use sys::text::invisible::is_invisible;
 
 /// Prefix of the labels for a container's ports.
 pub const SERVICE_PORT: &str = "ServicePort_";

@@ -254,7 +254,7 @@ mod tests {
     fn recorded_messages_of_version_1_are_read_and_written() {
         let recording = include_str!("../../tests/vectors/stand_in/1.txt");
         let lines = recording.lines().filter(|line| !line.starts_with('#'));
-        let released = host::released::lines("stand-in");
+        let released = sys::released::lines("stand-in");
         let lines = lines.chain(released.iter().map(String::as_str));
         let mut kinds = std::collections::HashSet::new();
         for text in lines.map(|line| &line[2..]) {

@@ -19,7 +19,7 @@ use tokio::{
 
 use super::settings::ResolvConf;
 use crate::interfaces::any_source;
-use host::process::descriptors;
+use sys::process::descriptors;
 
 /// Time for each server in the first round. A dead first server must not use up the time of a health check;
 /// slow servers have their full time in the rounds that follow.

@@ -95,7 +95,7 @@ impl NameTracker {
     fn spawn_lookups(&self, name: String) -> AbortOnDropHandle<()> {
         let (resolver, interval) = (self.resolver.clone(), self.interval);
         let (slots, lookups_tx) = (self.slots.clone(), self.lookups_tx.clone());
-        AbortOnDropHandle::new(host::task::spawn(async move {
+        AbortOnDropHandle::new(sys::task::spawn(async move {
             while let Ok(slot) = slots.acquire().await {
                 // resolv.conf bounds the lookup. A shorter timeout would never reach its second name server.
                 let result = resolver.addresses(&name).await;

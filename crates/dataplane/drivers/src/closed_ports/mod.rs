@@ -23,12 +23,12 @@ use routes::{Intake, PortKey, View};
 use tokio::time::{Instant, sleep_until};
 
 use self::requests::{PORTS_MAX, Requests};
-use host::lock;
 use proxy::{
     builtin::ListenState,
     calls::{Calls, Reading, Readout, Source, Unit, Unseen},
     plane::{Counters, Planes},
 };
+use sys::lock;
 
 /// Shortest pause between two searches of the catalog. They take a fiftieth of the time at most.
 const PAUSE_MIN: Duration = Duration::from_millis(10);

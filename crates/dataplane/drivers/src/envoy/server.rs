@@ -109,7 +109,7 @@ impl XdsServer {
             protocols,
             CancellationToken::new(),
         );
-        self.task = Some(AbortOnDropHandle::new(host::task::spawn(server)));
+        self.task = Some(AbortOnDropHandle::new(sys::task::spawn(server)));
     }
 
     /// Offers the resources of these routes to all streams.
@@ -170,7 +170,7 @@ impl XdsService {
             subscription: Subscription::new(Q::PROTOCOL),
             resources_rx: self.resources_rx.clone(),
         };
-        host::task::spawn(stream.run(requests, responses_tx));
+        sys::task::spawn(stream.run(requests, responses_tx));
         Ok(TonicResponse::new(ReceiverStream::new(responses_rx)))
     }
 }
@@ -228,7 +228,7 @@ impl XdsStream {
                         return;
                     }
                 },
-                () = host::task::until(deadline) => {}
+                () = sys::task::until(deadline) => {}
             }
         }
     }

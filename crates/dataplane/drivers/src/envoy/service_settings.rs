@@ -10,8 +10,8 @@ use serde::{
 };
 use tracing::info;
 
-use host::text::values::parse_duration;
-use host::{
+use sys::text::values::parse_duration;
+use sys::{
     files::{file_stamp::FileStamp, user_file},
     text::invisible,
 };
@@ -89,7 +89,7 @@ impl SettingsByService {
     pub fn parse(text: &str) -> Result<Self, String> {
         invisible::check_lines(text)
             .map_err(|(line, invisible)| format!("line {line}: {invisible}"))?;
-        let service_settings: Self = host::json::decode(text)
+        let service_settings: Self = sys::json::decode(text)
             .map_err(|error| user_file::without_value(&error.to_string()))?;
         for (service, settings) in &service_settings.0 {
             let detection = settings.outlier_detection.clone().unwrap_or_default();

@@ -52,7 +52,7 @@ struct Stream {
 
 impl SharedStatus {
     fn lock(&self) -> MutexGuard<'_, Content> {
-        host::lock(&self.content)
+        sys::lock(&self.content)
     }
 
     /// Returns the routes that all connected Envoys have.

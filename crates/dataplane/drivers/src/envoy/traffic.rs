@@ -21,12 +21,12 @@ use super::{
     names::route_of_cluster,
     outcomes::{EndpointCounts, Endpoints, LastEndpoints},
 };
-use host::lock;
 use proxy::{
     calls::{Reading, Readout},
     plane::Counters,
     traffic::{EndpointTraffic, Traffic},
 };
+use sys::lock;
 
 /// Timeout for all requests of a reading.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(2);

@@ -6,7 +6,7 @@
 
 use std::{fs, path::Path, time::Duration};
 
-use host::programs::command::{self, CommandError, Group};
+use sys::programs::command::{self, CommandError, Group};
 
 use super::{HaproxyMode, error::HaproxyError, process::Process};
 

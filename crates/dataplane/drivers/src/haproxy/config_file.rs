@@ -12,7 +12,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use host::files::draft::{DEFAULT_MODE, Draft, sync_directory_of};
+use sys::files::draft::{DEFAULT_MODE, Draft, sync_directory_of};
 
 use super::error::HaproxyError;
 

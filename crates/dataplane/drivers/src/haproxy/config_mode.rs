@@ -12,9 +12,9 @@
 use std::{fmt::Display, path::Path, time::SystemTime};
 
 use catalog::Timestamp;
-use host::files::{file_stamp::FileStamp, user_file};
 use problem::{Problem, Reporter};
 use routes::{Routes, View};
+use sys::files::{file_stamp::FileStamp, user_file};
 use tokio::{task::block_in_place, time::Instant};
 use tracing::{debug, info};
 

@@ -2,9 +2,9 @@
 
 use std::{io, net::IpAddr, path::PathBuf};
 
-use host::text::some_of;
 use net::bind_address;
 use problem::Problem;
+use sys::text::some_of;
 use tokio::time::Instant;
 
 use super::socket::SocketError;

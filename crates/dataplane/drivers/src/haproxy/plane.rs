@@ -16,8 +16,8 @@ use super::{
     runtime::{RuntimeMode, needed_by_containers},
     signals, syslog,
 };
-use host::backoff::Backoff;
 use proxy::plane::{Counters, Detail, NextCheck, Plane, Planes, Report, Schedule, Served};
+use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
 const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);
@@ -50,7 +50,7 @@ impl HaproxyPlane {
         let process = Process::new(config);
         let config = &process.config;
         let mut tasks = JoinSet::new();
-        host::task::spawn_in(
+        sys::task::spawn_in(
             &mut tasks,
             process.orphans.clone().run(planes.shutdown.clone()),
         );
@@ -58,7 +58,7 @@ impl HaproxyPlane {
             HaproxyMode::Classic => ("classic", Mode::Classic(Box::default())),
             HaproxyMode::Runtime => {
                 let mode = RuntimeMode::new(config, bind, reserved);
-                host::task::spawn_in(
+                sys::task::spawn_in(
                     &mut tasks,
                     mode.ports.clone().release(bind, planes.views_rx.clone()),
                 );
@@ -93,7 +93,7 @@ impl HaproxyPlane {
         let (view, haproxy) = (self.view.as_ref()?, &mut self.haproxy);
         if self.syslog_due <= Instant::now() {
             self.syslog_due = Instant::now() + SYSLOG_INTERVAL;
-            let search = host::task::spawn_blocking(syslog::has_receiver);
+            let search = sys::task::spawn_blocking(syslog::has_receiver);
             let has_syslog = search.await.unwrap_or(true);
             if std::mem::replace(&mut haproxy.has_syslog, has_syslog) != has_syslog {
                 scope = Scope::Change;

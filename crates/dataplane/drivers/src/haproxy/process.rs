@@ -6,8 +6,8 @@
 
 use std::{fs, path::Path, sync::Arc};
 
-use host::programs::reaper::ProcessReaper;
 use rustix::process::Pid;
+use sys::programs::reaper::ProcessReaper;
 
 use super::{HaproxyConfig, HaproxyMode, error::HaproxyError, signals::UnreachableWorkers};
 
@@ -119,7 +119,7 @@ impl Process {
 }
 
 pub(crate) fn read_pids(pid_file: &Path) -> Vec<Pid> {
-    let content = host::files::user_file::read(pid_file, PID_FILE_BYTES_MAX).unwrap_or_default();
+    let content = sys::files::user_file::read(pid_file, PID_FILE_BYTES_MAX).unwrap_or_default();
     let pid = |number: &str| Pid::from_raw(number.parse::<i32>().ok()?.max(0));
     content.split_whitespace().filter_map(pid).collect()
 }

@@ -309,7 +309,7 @@ fn control_group(settings: &Settings) -> Result<PathBuf, KernelError> {
 
 /// Root of the control groups, if it is that of the machine.
 fn root_group() -> Result<PathBuf, KernelError> {
-    let mount_points = host::process::control_groups::mount_points()?;
+    let mount_points = sys::process::control_groups::mount_points()?;
     let path = mount_points
         .into_iter()
         .next()

@@ -18,11 +18,11 @@ use routes::{PortKey, Routes};
 use super::tables::{
     CALLS, ENDPOINTS, EndpointKey, OVERFLOW_CALLS, Table, decode_endpoint, decode_service_key, open,
 };
-use host::lock;
 use proxy::{
     calls::{Calls, Increase, InstanceCalls, InstanceName, Reading, Readout, Source, Unseen},
     plane::Counters,
 };
+use sys::lock;
 
 /// `struct call_key`: control group, and `struct service_key` with padding.
 type CallKey = [u64; 2];
@@ -68,7 +68,7 @@ impl Counters for CallCounters {
     fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
-            let read = host::task::spawn_blocking(move || lock(&reader).read(routes)).await;
+            let read = sys::task::spawn_blocking(move || lock(&reader).read(routes)).await;
             let read = read.map_err(|error| error.to_string())?;
             read.map_err(|error| format!("cannot read the kernel's counters: {error}"))
         })

@@ -68,7 +68,7 @@ impl KernelPlane {
         let (settings, sockets) = (self.settings.clone(), self.sockets.clone());
         let first = View::clone(view);
         let attached =
-            host::task::spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &first));
+            sys::task::spawn_blocking(move || Balancer::new(settings, sockets.as_deref(), &first));
         match attached.await {
             Ok(Ok(balancer)) => self.balancer = Some(balancer),
             Ok(Err(error)) => return self.fall_back(&error),
@@ -138,7 +138,7 @@ impl KernelPlane {
             let dead = removed_endpoints.next_closing();
             if !dead.is_empty() && !status.cannot_close {
                 let sockets = balancer.attachment.sockets.clone();
-                self.closing = Some(host::task::spawn_blocking(move || {
+                self.closing = Some(sys::task::spawn_blocking(move || {
                     closing::close(&dead, &sockets);
                 }));
             }
@@ -182,7 +182,7 @@ impl Plane for KernelPlane {
             .hosts_without_agent(&view.catalog);
         if self.host_test.is_empty() && !hosts.is_empty() {
             let test = lost_hosts(hosts, self.settings.gossip_port);
-            host::task::spawn_in(&mut self.host_test, test);
+            sys::task::spawn_in(&mut self.host_test, test);
         }
         self.update(&view);
         None

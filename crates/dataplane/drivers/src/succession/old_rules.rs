@@ -102,7 +102,7 @@ impl OldRules {
             let lost = lost_hosts(hosts, self.gossip_port).await;
             removed_endpoints.recheck(&snapshot, &lost, Instant::now());
             let (all, dead) = (self.endpoints.clone(), removed_endpoints.next_closing());
-            if !host::task::spawn_blocking(move || sweep(&all, &dead)).await?? {
+            if !sys::task::spawn_blocking(move || sweep(&all, &dead)).await?? {
                 return Ok(());
             }
         }

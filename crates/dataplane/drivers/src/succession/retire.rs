@@ -13,9 +13,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::files::user_file;
 use net::port_owner;
 use rustix::process::Pid;
+use sys::files::user_file;
 
 use crate::haproxy::{
     HaproxyConfig,

@@ -8,13 +8,13 @@ use std::{
 };
 
 use futures_util::future::BoxFuture;
-use host::lock;
 use problem::{Problem, Reporter};
 use proxy::{
     builtin::BuiltinPlane,
     calls::{Histogram, Reading, Readout},
     plane::{Counters, Plane as _},
 };
+use sys::lock;
 use tokio::{sync::mpsc, time::timeout};
 
 const REPLY_TIMEOUT: Duration = Duration::from_secs(2);

@@ -30,14 +30,14 @@ use super::{
     messages::{FromWorker, Hello, RoutesChange, ToWorker, read, write},
     socket::{self, SocketError},
 };
-use host::process::ends_with_parent;
-use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 use proxy::{
     builtin::{BuiltinPlane, ListenState, PlaneStatus},
     plane::Predecessor,
     plane::{Counters, NextCheck, Plane, Report},
 };
 use routes::{Routes, View};
+use sys::process::ends_with_parent;
+use sys::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 
 /// Timeout for a new worker to start serving, and for a running one to send its hello.
 const START_TIMEOUT: Duration = Duration::from_secs(10);
@@ -255,7 +255,7 @@ impl WorkerPlane {
                 let (status_tx, status_rx) = watch::channel(Arc::default());
                 let (counters, requests_rx, replies) = RemoteCounters::new();
                 self.counters = Some(Arc::new(counters));
-                let receiver = host::task::spawn(receive(from, self.write_log, status_tx, replies));
+                let receiver = sys::task::spawn(receive(from, self.write_log, status_tx, replies));
                 ProxyState::Up(Connection {
                     to,
                     sent: None,
@@ -269,7 +269,7 @@ impl WorkerPlane {
                 warn!(%error, "the proxy runs in the agent's own process: its connections end with the agent");
                 let proxy = BuiltinPlane::new(&settings.options, settings.bind, None);
                 self.counters = proxy.counters();
-                let tunnels = host::task::spawn(gossip_port::serve(
+                let tunnels = sys::task::spawn(gossip_port::serve(
                     settings.gossip_port,
                     proxy.acceptor(),
                     drop,

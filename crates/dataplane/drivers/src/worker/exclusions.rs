@@ -15,10 +15,10 @@ use std::{
 };
 
 use catalog::{Timestamp, TunnelTrust};
-use host::{log::repeated_failure::RepeatedFailure, task::blocking};
 use net::{connections, port_owner::processes};
 use routes::{Routes, View};
 use rustix::process::{Pid, Signal, kill_process};
+use sys::{log::repeated_failure::RepeatedFailure, task::blocking};
 use tokio::{io::AsyncReadExt as _, net::UnixStream, sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 use tracing::warn;
@@ -88,7 +88,7 @@ pub(super) fn enforce(
             tokio::select! {
                 () = end.cancelled() => return,
                 Some(stream) = accepting => {
-                    host::task::spawn(tell(stream, views_rx.clone(), end.clone()));
+                    sys::task::spawn(tell(stream, views_rx.clone(), end.clone()));
                 }
                 Ok(()) = views_rx.changed() => {}
                 () = sleep(INTERVAL), if listener.is_none() || admitted.has_guests() => {}

@@ -22,10 +22,10 @@ use std::{
 };
 
 use catalog::TunnelKey;
-use host::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 use proxy::builtin::Acceptor;
 use routes::View;
 use serde::Deserialize as _;
+use sys::{backoff::Backoff, log::repeated_failure::RepeatedFailure};
 use tokio::{
     io::Interest,
     net::{TcpListener, TcpStream, UnixStream},
@@ -140,7 +140,7 @@ impl GossipPort {
                 }
                 // The worker sends nothing but the end of the connection.
                 Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
-                () = host::task::until(retry) => {}
+                () = sys::task::until(retry) => {}
             }
         }
     }

@@ -23,7 +23,7 @@ impl Logs {
     pub(super) async fn next(&self) -> String {
         loop {
             let news = self.news.notified();
-            if let Some(line) = host::lock(&self.lines).pop_front() {
+            if let Some(line) = sys::lock(&self.lines).pop_front() {
                 return line;
             }
             news.await;
@@ -34,7 +34,7 @@ impl Logs {
 impl io::Write for Logs {
     /// Queues one event, as the formatter writes one event at a time.
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        let mut lines = host::lock(&self.lines);
+        let mut lines = sys::lock(&self.lines);
         if lines.len() == LINES_MAX {
             lines.pop_front();
         }

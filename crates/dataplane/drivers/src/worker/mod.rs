@@ -41,8 +41,8 @@ pub use self::{
     logs::Logs,
     serve::run,
 };
-use host::log::log_format::LogFormat;
 use proxy::builtin::Options;
+use sys::log::log_format::LogFormat;
 
 /// Binary of this process, even if its file has been replaced meanwhile.
 const OWN_EXECUTABLE: &str = "/proc/self/exe";

@@ -3,9 +3,9 @@
 
 use std::mem::discriminant;
 
-use host::released;
 use serde::Deserialize;
 use serde_json::Value;
+use sys::released;
 
 use super::{
     Settings,
@@ -45,7 +45,7 @@ pub(super) fn versions() -> Vec<Version> {
             to_proxy: Vec::new(),
         };
         for line in std::fs::read_to_string(&path).unwrap().lines() {
-            match host::json::decode(line).unwrap() {
+            match sys::json::decode(line).unwrap() {
                 Line::FromProxy(message) => version.from_proxy.push(message),
                 Line::Sockets(count) => version.sockets = count,
                 Line::ToProxy(message) => version.to_proxy.push(message),
@@ -66,7 +66,7 @@ fn messages_keep_every_field_that_released_versions_require() {
         bind: [192, 168, 168, 168].into(),
         gossip_port: 7946,
         log_level: "INFO".to_owned(),
-        log_format: host::log::log_format::LogFormat::Text,
+        log_format: sys::log::log_format::LogFormat::Text,
         threads: None,
         open_files: 1024,
         can_steer: true,

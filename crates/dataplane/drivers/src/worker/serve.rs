@@ -12,8 +12,8 @@ use std::{
     time::Duration,
 };
 
-use host::log::log_format::LogFormat;
 use rustix::net::RecvFlags;
+use sys::log::log_format::LogFormat;
 use tokio::{
     net::{
         UnixListener, UnixStream,
@@ -36,13 +36,13 @@ use super::{
     socket,
 };
 use crate::kernel;
-use host::log::repeated_failure::RepeatedFailure;
 use proxy::{
     builtin::{Acceptor, BuiltinPlane, ListenerHandover, Listeners, Meters, PlaneStatus},
     calls::Readout,
     plane::Planes,
 };
 use routes::View;
+use sys::log::repeated_failure::RepeatedFailure;
 
 /// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.
 const LAST_LINE_TIME: Duration = Duration::from_millis(100);
@@ -82,7 +82,7 @@ pub fn run(
     start_logging(settings.level(), settings.log_format, logs.clone());
     let serve = async || {
         let worker = Worker::start(settings, state, inherited, logs);
-        let informer = previous.map(|previous| host::task::spawn(worker.inform(previous)));
+        let informer = previous.map(|previous| sys::task::spawn(worker.inform(previous)));
         let control = socket::adopt(control)?;
         let null = std::fs::File::options()
             .read(true)
@@ -190,13 +190,13 @@ impl Worker {
                 Arc::make_mut(&mut routes.tunnels).keys = keys;
             });
         });
-        host::task::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
+        sys::task::spawn(planes.shutdown.clone().run_until_cancelled_owned(tunnels));
         let enforcing = exclusions::enforce(
             settings.gossip_port,
             views_tx.subscribe(),
             planes.shutdown.clone(),
         );
-        host::task::spawn(enforcing);
+        sys::task::spawn(enforcing);
         Self {
             session: Session {
                 hello: worker_hello(settings),
@@ -208,7 +208,7 @@ impl Worker {
                 stop,
             },
             acceptor: plane.acceptor(),
-            plane: host::task::spawn(planes.drive(plane)),
+            plane: sys::task::spawn(planes.drive(plane)),
             end: planes.shutdown,
             listeners_rx,
             relieved,
@@ -246,7 +246,7 @@ impl Worker {
     }
 
     async fn serve(mut self, control: UnixListener) -> Result<(), Box<dyn Error + Send + Sync>> {
-        host::task::spawn(stop_at_signals(self.session.stop.clone())?);
+        sys::task::spawn(stop_at_signals(self.session.stop.clone())?);
         let mut sessions = JoinSet::new();
         let mut failure = RepeatedFailure::default();
         loop {
@@ -254,7 +254,7 @@ impl Worker {
                 stream = socket::accept_trusted(&control, &mut failure) => {
                     // The newest agent replaces the one before.
                     sessions = JoinSet::new();
-                    host::task::spawn_in(&mut sessions, self.session.clone().serve(stream));
+                    sys::task::spawn_in(&mut sessions, self.session.clone().serve(stream));
                 }
                 Some(Ok(Some(stream))) = sessions.join_next() => return self.hand_over(stream, control).await,
                 ended = &mut self.plane => {
@@ -277,11 +277,11 @@ impl Worker {
         // Fails if the data plane has just stopped.
         let listeners = self.listeners_rx.await.unwrap_or_default();
         // Only now: the last routes of the data plane would undo an exclusion.
-        host::task::spawn(exclusions::follow(self.session.gossip_port, self.acceptor));
+        sys::task::spawn(exclusions::follow(self.session.gossip_port, self.acceptor));
         let routes = self.session.views_tx.borrow().routes.clone();
         let state = HandoverState::of(&routes);
         let (stream, control) = (stream.into_std()?, control.into_std()?);
-        host::task::spawn_blocking(move || {
+        sys::task::spawn_blocking(move || {
             if let Err(error) = handover::send_state(&stream, control.as_fd(), &listeners, state) {
                 warn!(%error, "the new proxy did not take over the ports");
             }

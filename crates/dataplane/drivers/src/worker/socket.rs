@@ -9,9 +9,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::log::repeated_failure::RepeatedFailure;
 use net::linux::unix_socket::is_trusted;
 use socket2::{Domain, SockAddr, Socket, Type};
+use sys::log::repeated_failure::RepeatedFailure;
 use tracing::warn;
 
 /// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.

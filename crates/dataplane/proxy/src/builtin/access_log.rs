@@ -19,7 +19,7 @@ use routes::Destination;
 use serde::Serialize;
 
 use super::served_port::ServedPort;
-use host::log::repeated_failure::RepeatedFailure;
+use sys::log::repeated_failure::RepeatedFailure;
 
 /// Maximum number of queued lines. When the queue is full, new lines are dropped and counted.
 const LINES_MAX: usize = 16_384;

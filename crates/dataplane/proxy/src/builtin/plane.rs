@@ -7,8 +7,8 @@ use std::{
 };
 
 use catalog::Protocol;
-use host::{backoff::Backoff, process::descriptors};
 use routes::{PortKey, Routes, View};
+use sys::{backoff::Backoff, process::descriptors};
 use tokio::sync::{oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
@@ -287,7 +287,7 @@ impl BuiltinPlane {
                 .access_log
                 .as_ref()
                 .map_or(0, AccessLog::dropped),
-            panics: host::process::process_stats::PANICS.load(Relaxed),
+            panics: sys::process::process_stats::PANICS.load(Relaxed),
         };
         if new != *published {
             self.status_tx.send_replace(Arc::new(new));

@@ -10,7 +10,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::log::repeated_failure::RepeatedFailure;
+use sys::log::repeated_failure::RepeatedFailure;
 use tokio::sync::{Notify, OwnedSemaphorePermit};
 use tokio_util::task::TaskTracker;
 
@@ -174,7 +174,7 @@ pub(super) async fn wait_for_turn(
     if lock(&shared.crowding).begins(Instant::now()) {
         tracing::warn!(
             %address,
-            open_files_limit = host::process::descriptors::limit(),
+            open_files_limit = sys::process::descriptors::limit(),
             "all {} connections of the proxy are in use; new ones wait", capacity.max()
         );
     }

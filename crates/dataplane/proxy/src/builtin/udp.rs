@@ -562,7 +562,7 @@ pub(super) fn is_refusal(error: &io::Error) -> bool {
 
 /// Returns whether this host has no descriptor or no port for a socket.
 fn is_shortage(error: &io::Error) -> bool {
-    host::process::descriptors::is_shortage(error) || error.kind() == io::ErrorKind::AddrInUse
+    sys::process::descriptors::is_shortage(error) || error.kind() == io::ErrorKind::AddrInUse
 }
 
 /// Opens a socket to an instance.

@@ -18,7 +18,7 @@ mod tests;
 
 use std::{net::IpAddr, sync::Mutex, time::Instant};
 
-use host::{lock, log::repeated_failure::RepeatedFailure};
+use sys::{lock, log::repeated_failure::RepeatedFailure};
 
 use self::route_cache::{System, Topology};
 pub use self::{

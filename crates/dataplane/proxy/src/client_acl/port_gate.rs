@@ -11,7 +11,7 @@ use std::{
     },
 };
 
-use host::lock;
+use sys::lock;
 
 /// Maximum number of refused clients that a port remembers.
 const CLIENTS_MAX: usize = 8;

@@ -173,7 +173,7 @@ impl Redirects {
         let targets = std::mem::take(&mut self.targets);
         if udp_redirections(&targets).next().is_some() {
             let (bind, current) = (self.bind, read_targets(&self.name).unwrap_or_default());
-            drop(host::task::spawn_blocking(move || forget_stale_flows(bind, &current)).await);
+            drop(sys::task::spawn_blocking(move || forget_stale_flows(bind, &current)).await);
         }
     }
 
@@ -225,7 +225,7 @@ impl Redirects {
     fn sweep(&mut self) {
         if self.sweeps_tx.is_none() && udp(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
-            host::task::spawn(sweep_flows(self.bind, sweeps_rx));
+            sys::task::spawn(sweep_flows(self.bind, sweeps_rx));
             self.sweeps_tx = Some(sweeps_tx);
         }
         if let Some(sweeps_tx) = &self.sweeps_tx {
@@ -282,7 +282,7 @@ fn udp_redirections(targets: &Targets) -> impl Iterator<Item = (PortKey, u16)> {
 async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<Targets>>) {
     while targets_rx.changed().await.is_ok() {
         let targets = targets_rx.borrow_and_update().clone();
-        drop(host::task::spawn_blocking(move || forget_stale_flows(bind, &targets)).await);
+        drop(sys::task::spawn_blocking(move || forget_stale_flows(bind, &targets)).await);
     }
 }
 

@@ -16,9 +16,9 @@ mod tests;
 
 use std::{sync::Arc, time::Duration};
 
-use host::backoff::Backoff;
 use problem::Reporter;
 use routes::View;
+use sys::backoff::Backoff;
 use tokio::{sync::watch, time::Instant};
 use tokio_util::sync::CancellationToken;
 

@@ -43,7 +43,7 @@ impl Markers {
             return;
         }
         // Each port has a listener too, and clients need the rest.
-        let room = (host::process::descriptors::limit() / 4 * 3).saturating_sub(self.by_port.len());
+        let room = (sys::process::descriptors::limit() / 4 * 3).saturating_sub(self.by_port.len());
         let is_short = self.by_port.len() > room;
         if is_short && !self.is_short {
             tracing::warn!(

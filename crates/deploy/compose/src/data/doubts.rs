@@ -1,8 +1,8 @@
 //! Warnings for the steps that the rule cannot judge. For example, no engine remembers after `down` when a service last ran.
 
-use host::text::some_of;
 use problem::Problem;
 use routes::DATA_PART;
+use sys::text::some_of;
 
 use super::{
     hazards::relinked_mount,

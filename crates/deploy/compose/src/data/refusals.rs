@@ -3,8 +3,8 @@
 //! Of two mount sources with files, only the user knows the right one: plain Compose may have written to either. So a remedy offers both,
 //! and replaces no files without a backup.
 
-use host::text::some_of;
 use problem::{Problem, shell_word};
+use sys::text::some_of;
 
 use super::{
     hazards::{Gap, Hazard},

@@ -8,11 +8,11 @@ use std::{
     time::Duration,
 };
 
-use docker::LastRun;
-use documents::{
+use api_types::{
     Commanded, Instance, Turn, Waited,
     deploys::{DeployEvent, ServiceStatus},
 };
+use docker::LastRun;
 use problem::{Code, Error, Exit};
 
 use super::{record::Record, snapshots::Snapshot};

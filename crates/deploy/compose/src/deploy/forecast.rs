@@ -5,8 +5,8 @@
 
 use std::collections::BTreeMap;
 
+use api_types::selection::SHORT_ID_CHARS;
 use docker::ContainerState;
-use documents::selection::SHORT_ID_CHARS;
 use futures_util::future::try_join_all;
 use problem::{Error, Problem};
 

@@ -1,6 +1,6 @@
 //! What this host should run once the steps are done. Pure.
 
-use documents::deploys::{DeployGoal, ServiceGoal};
+use api_types::deploys::{DeployGoal, ServiceGoal};
 
 use super::{
     changes::Changes,

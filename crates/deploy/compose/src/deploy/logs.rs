@@ -3,7 +3,7 @@
 use std::{cmp::Reverse, path::Path};
 
 use docker::DockerClient;
-use host::files::user_file;
+use sys::files::user_file;
 
 use crate::project::{Project, sections::unescaped};
 

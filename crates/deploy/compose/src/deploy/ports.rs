@@ -5,8 +5,8 @@
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
-use host::text::some_of;
 use serde::{Deserialize, Serialize};
+use sys::text::some_of;
 
 /// From here on, the kernel gives out ports to programs that ask for any.
 const FIRST_RANDOM: u16 = 32_768;

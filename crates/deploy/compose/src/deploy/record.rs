@@ -44,7 +44,7 @@ impl Record {
     /// Version 0.5.0 leaves only snapshots, and so does a prune of volumes.
     pub(crate) fn read(body: Option<&ChoiceBody>, snapshots: &[Snapshot]) -> Self {
         if let Some(record) =
-            body.and_then(|body| host::json::decode(&body.releases.to_string()).ok())
+            body.and_then(|body| sys::json::decode(&body.releases.to_string()).ok())
         {
             return record;
         }

@@ -2,11 +2,11 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
+use api_types::{Instance, Transport};
 use catalog::Protocol;
 use discovery::docker::project::STAND_IN;
 use docker::HealthState;
-use documents::{Instance, Transport};
-use host::text::{counted, some_of};
+use sys::text::{counted, some_of};
 
 use super::{
     ports::{self, Ports},

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use host::text::values::parse_duration;
+use sys::text::values::parse_duration;
 
 use crate::project::{
     ComposeService,

@@ -8,9 +8,9 @@
 
 use std::{collections::BTreeMap, path::Path};
 
+use api_types::selection::short_id;
 use discovery::docker::project::SNAPSHOT;
 use docker::{Description, DockerClient, EngineError, Filter};
-use documents::selection::short_id;
 use problem::Error;
 use serde_json::{Value, json};
 
@@ -94,7 +94,7 @@ impl Snapshot {
         Ok(Self {
             container: LocalContainer::new("", &container),
             image: image.to_owned(),
-            description: host::json::decode(label)?,
+            description: sys::json::decode(label)?,
         })
     }
 
@@ -171,7 +171,7 @@ impl Snapshot {
             host_settings = host_settings.replace(old, new);
         }
         let mut settings = described["Config"].clone();
-        settings["HostConfig"] = host::json::decode(&host_settings).unwrap_or_default();
+        settings["HostConfig"] = sys::json::decode(&host_settings).unwrap_or_default();
         settings["HostConfig"]["Mounts"] = self.mounts().into();
         // A stand-in writes no file, and the next override file repeats the name of its image.
         if !self.container.is_stand_in {
@@ -212,7 +212,7 @@ mod tests {
 
     #[test]
     fn snapshots_of_released_versions_give_their_container() {
-        for (release, labels) in host::released::files("snapshot-labels.json") {
+        for (release, labels) in sys::released::files("snapshot-labels.json") {
             let labels: Value = serde_json::from_str(&labels).unwrap();
             let snapshot = Snapshot::parse("saved", labels[SNAPSHOT].as_str().unwrap()).unwrap();
             let (settings, _) = snapshot.settings(&BTreeMap::new());

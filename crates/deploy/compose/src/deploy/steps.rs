@@ -5,9 +5,9 @@
 
 use std::collections::BTreeMap;
 
+use api_types::Instance;
 use catalog::{HomeReason, Timestamp};
 use docker::ContainerState;
-use documents::Instance;
 
 use super::{
     batches,

@@ -8,9 +8,9 @@ pub mod volumes;
 
 use std::{net::SocketAddr, path::Path};
 
+use api_types::StandInDirectory;
 use discovery::docker::compose::{PROJECT, SERVICE};
 use docker::{Container, Description, DockerClient, Filter, Volume};
-use documents::StandInDirectory;
 use net::container_sockets::ContainerProcess;
 use problem::{Error, Problem};
 

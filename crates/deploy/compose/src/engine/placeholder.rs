@@ -1,6 +1,6 @@
 //! A container that occupies an address. It ends with its input, so a killed command leaves none behind.
 
-use host::programs::program_output::{complaint, piped};
+use sys::programs::program_output::{complaint, piped};
 use tokio::{
     io::{AsyncBufReadExt as _, AsyncReadExt as _, BufReader},
     process::Child,

@@ -284,12 +284,12 @@ mod tests {
     #[test]
     fn choices_of_released_versions_are_read_and_written() {
         let names = ["choice-labels.json", "up-choice-labels.json"];
-        for (release, text) in names.into_iter().flat_map(host::released::files) {
+        for (release, text) in names.into_iter().flat_map(sys::released::files) {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let volume = serde_json::from_value(json!({ "Labels": labels })).unwrap();
             let stored = StoredChoice::of_volume(&volume).unwrap();
             assert_eq!(stored.label(), labels[LABEL], "{release}");
-            host::released::assert_messages_survive::<Placement>([stored
+            sys::released::assert_messages_survive::<Placement>([stored
                 .body
                 .unwrap()
                 .decisions

@@ -10,11 +10,11 @@ use std::{
     time::SystemTime,
 };
 
-use host::{
+use serde::{Deserialize, Serialize};
+use sys::{
     files::state_file::{Kind, StateFile},
     json,
 };
-use serde::{Deserialize, Serialize};
 
 use super::{
     content::{self, Content},

@@ -53,7 +53,7 @@ impl Environment {
     pub fn digests(&self) -> BTreeMap<String, u64> {
         let digests = self
             .values()
-            .map(|(name, value)| (name.clone(), host::fnv1a(value.bytes())));
+            .map(|(name, value)| (name.clone(), sys::fnv1a(value.bytes())));
         digests.collect()
     }
 

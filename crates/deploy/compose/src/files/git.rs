@@ -7,8 +7,8 @@ use std::{
     process::Command,
 };
 
-use documents::deploys::DIRTY;
-use host::programs::program_output::run_blocking;
+use api_types::deploys::DIRTY;
+use sys::programs::program_output::run_blocking;
 
 const SUBMODULE_MODE: &str = " 160000 ";
 const LFS_POINTER: &[u8] = b"version https://git-lfs.";

@@ -87,8 +87,8 @@ impl Manifest {
                 .iter()
                 .map(|entry| (&entry.path, &entry.content.id)),
         );
-        let all = host::json::encode(&(files, &self.labels, &self.environment));
-        format!("{:06x}", host::fnv1a(all) >> 40)
+        let all = sys::json::encode(&(files, &self.labels, &self.environment));
+        format!("{:06x}", sys::fnv1a(all) >> 40)
     }
 
     pub(super) fn position(&self, path: &str) -> Result<usize, usize> {

@@ -12,17 +12,17 @@ use std::{
     sync::LazyLock,
 };
 
-use host::{
-    files::draft::Draft,
-    json,
-    programs::program_output::{complaint, run_blocking},
-};
 use rustix::{
     fs::{Access, access},
     io::Errno,
     process::{Gid, getegid, geteuid, getgroups},
 };
 use serde::{Deserialize, Serialize};
+use sys::{
+    files::draft::Draft,
+    json,
+    programs::program_output::{complaint, run_blocking},
+};
 
 use super::tree::at;
 

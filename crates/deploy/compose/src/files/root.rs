@@ -12,7 +12,7 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use host::{files::draft::Draft, json};
+use sys::{files::draft::Draft, json};
 
 use super::{
     content::{self, Content, LINK, copy_owner, is_absence, make_directory},

@@ -224,7 +224,7 @@ fn shapes([path, key, deep]: [&'static str; 3]) -> impl Strategy<Value = Files> 
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(host::test_effort::sample_or_full(64, 2000)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(64, 2000)))]
 
     #[test]
     fn links_and_changes_of_type_touch_nothing_outside_the_sent_files(

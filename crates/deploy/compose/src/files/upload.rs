@@ -9,8 +9,8 @@ use std::{
     time::SystemTime,
 };
 
-use host::text::some_of;
 use problem::Problem;
+use sys::text::some_of;
 
 use super::{
     content::{self, Content},

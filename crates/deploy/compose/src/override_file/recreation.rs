@@ -15,7 +15,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use documents::Instance;
+use api_types::Instance;
 
 use crate::{
     plan::{

@@ -5,7 +5,7 @@
 use std::collections::BTreeSet;
 
 use catalog::Protocol;
-use host::text::some_of;
+use sys::text::some_of;
 
 use crate::{
     plan::Plan,

@@ -1,7 +1,7 @@
 //! The hosts that have the data of a service, as far as the cluster knows. Pure.
 
+use api_types::{Home, Instance};
 use discovery::docker::{choice::DataService, inventory::Inventory};
-use documents::{Home, Instance};
 
 use super::Plan;
 use crate::project::{MountSource, mount::Persistence, servers::Removed};

@@ -19,9 +19,9 @@ pub(crate) mod profiles;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_types::{AgentStatus, Homes, Instance, Inventories, Mode};
 use discovery::docker::inventory::Inventory;
 use docker::EngineKind;
-use documents::{AgentStatus, Homes, Instance, Inventories, Mode};
 use problem::Problem;
 
 use self::links::is_linked_in_place;

@@ -106,7 +106,7 @@ impl Placement {
     /// Returns `None` for a file that this command has not made.
     pub fn of_file(text: &str) -> Option<Self> {
         let placement = text.lines().find_map(|line| line.strip_prefix(MARK))?;
-        host::json::decode(placement).ok()
+        sys::json::decode(placement).ok()
     }
 
     /// The placement after `sidecar down --volumes`. Only the services that still have data on this host stay placed on it.
@@ -205,7 +205,7 @@ impl Placement {
         format!(
             "{OVERRIDE_HEAD} for this host. Do not edit or commit it.\n\
              # Run the command again after each change of the project.\n{MARK}{}\n{name}",
-            host::json::encode_text(self)
+            sys::json::encode_text(self)
         )
     }
 }

@@ -56,7 +56,7 @@ impl From<String> for Answer {
 impl Question {
     /// `inputs` are all that the answer depends on.
     pub(super) fn new(inputs: &impl Serialize, topic: Option<Topic>) -> Self {
-        let checksum = digest(&SHA256, &host::json::encode(inputs));
+        let checksum = digest(&SHA256, &sys::json::encode(inputs));
         Self {
             checksum: HEXLOWER.encode(checksum.as_ref()),
             topic,

@@ -6,11 +6,11 @@ use std::{
     path::{Component, Path, PathBuf},
 };
 
-use host::files::{
+use problem::{Error, Problem};
+use sys::files::{
     draft::{DEFAULT_MODE, Draft},
     user_file,
 };
-use problem::{Error, Problem};
 
 use crate::{
     files::names::{MAIN_NAMES, OVERRIDE_NAMES},

@@ -15,10 +15,10 @@ use std::{
 };
 
 use discovery::docker::project::STAND_IN;
-use host::programs::shell_words;
 use problem::{Error, Problem};
 use serde::Serialize;
 use serde_json::Value;
+use sys::programs::shell_words;
 
 pub use self::{
     answers::Answers,
@@ -350,7 +350,7 @@ impl Compose {
 
 /// The services without their builds, which are no part of a hash, and lead to a scratch directory in the preflight checks.
 fn hashed_settings(project: &Project) -> Value {
-    let mut document: Value = host::json::decode(&project.document).unwrap_or_default();
+    let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
     let mut services = document["services"].take();
     for (_, service) in services.as_object_mut().into_iter().flatten() {
         if let Some(settings) = service.as_object_mut() {

@@ -6,7 +6,7 @@ use std::{
     time::Duration,
 };
 
-use host::programs::program_output::{complaint, output_within, piped};
+use sys::programs::program_output::{complaint, output_within, piped};
 use tokio::process::Command;
 
 use crate::files::Environment;

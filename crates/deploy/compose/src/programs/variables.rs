@@ -6,7 +6,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use host::files::user_file;
+use sys::files::user_file;
 
 use crate::files::{Environment, names::value_in};
 

@@ -7,6 +7,7 @@ use std::{
     time::Duration,
 };
 
+use api_types::selection::short_id;
 use catalog::Timestamp;
 use discovery::{
     docker::{
@@ -17,7 +18,6 @@ use discovery::{
     parse_switch,
 };
 use docker::{ContainerMount, ContainerState, Description, HealthState, RestartPolicy};
-use documents::selection::short_id;
 
 use super::mount::Role;
 use crate::project::{
@@ -280,7 +280,7 @@ fn variable_digests(environment: &[String]) -> BTreeMap<String, u64> {
     let variables = environment.iter().filter_map(|entry| entry.split_once('='));
     variables
         .filter(|(_, value)| !value.is_empty())
-        .map(|(name, value)| (name.to_owned(), host::fnv1a(value.bytes())))
+        .map(|(name, value)| (name.to_owned(), sys::fnv1a(value.bytes())))
         .collect()
 }
 

@@ -116,7 +116,7 @@ impl Project {
     /// Also looks at the files of this host that services mount.
     pub fn parse(document: &str) -> Result<Self, String> {
         // The error of the parser may quote a secret.
-        let mut project: Self = host::json::decode(document).map_err(|error| {
+        let mut project: Self = sys::json::decode(document).map_err(|error| {
             format!(
                 "unexpected output of `docker compose config` in line {}",
                 error.line()

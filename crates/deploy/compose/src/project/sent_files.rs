@@ -36,7 +36,7 @@ impl Project {
             .filter(|(_, contents)| !contents.is_empty())
         {
             // A stand-in copies the other labels, and has no reason to change with the files.
-            let checksum = format!("{:016x}", host::fnv1a(contents.bytes()));
+            let checksum = format!("{:016x}", sys::fnv1a(contents.bytes()));
             service
                 .added_labels
                 .insert(FILES_LABEL.to_owned(), checksum.into());

@@ -1,8 +1,8 @@
 //! A failed preflight check, and the ID by which a host remembers that the user has overridden it with `--force`.
 
-use host::text::at_most;
 use problem::{Problem, Severity};
 use serde::{Deserialize, Serialize};
+use sys::text::at_most;
 
 use crate::options::DeployOptions;
 

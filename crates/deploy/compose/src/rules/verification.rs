@@ -9,12 +9,12 @@ use std::{
     time::Duration,
 };
 
-use documents::{
+use api_types::{
     DeployProgress, DifferenceKind,
     deploys::{CallCount, Difference, ServiceStatus},
 };
-use host::text::some_of;
 use problem::{Error, Exit, Problem};
+use sys::text::some_of;
 
 /// Pause between two comparisons.
 pub const INTERVAL: Duration = Duration::from_millis(500);
@@ -276,7 +276,7 @@ pub fn add_other_failures<'a>(
 
 #[cfg(test)]
 mod tests {
-    use documents::{Behaviour, deploys::Baseline};
+    use api_types::{Behaviour, deploys::Baseline};
 
     use super::*;
 

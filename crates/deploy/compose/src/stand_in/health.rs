@@ -14,7 +14,7 @@ use std::{
     time::Duration,
 };
 
-use host::task::until;
+use sys::task::until;
 use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
 /// Abstract name of the socket for checks, in the network of the container.

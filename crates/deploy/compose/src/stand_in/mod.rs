@@ -21,8 +21,8 @@ use std::{
     time::Duration,
 };
 
-use host::backoff::Backoff;
 use net::linux::stand_in::{Message, StandInChannel, VERSION, parse_partner, parse_port};
+use sys::backoff::Backoff;
 use tokio::{
     signal::unix::{SignalKind, signal},
     sync::watch,

@@ -110,7 +110,7 @@ fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(),
 }
 
 fn explore(storage: Storage) {
-    let (steps_max, outcomes_min) = host::test_effort::sample_or_full((4, 100), (5, 1000));
+    let (steps_max, outcomes_min) = sys::test_effort::sample_or_full((4, 100), (5, 1000));
     let (mut tally, mut seen) = (Tally::default(), HashSet::new());
     let mut level = vec![(World::new(storage), Vec::new())];
     for _ in 0..steps_max {

@@ -1,8 +1,8 @@
 //! Decisions on the home of a database.
 
+use api_types::{Home, Homes};
 use catalog::HomeReason;
 use docker::ContainerState;
-use documents::{Home, Homes};
 
 use super::*;
 use crate::{

@@ -42,7 +42,7 @@ pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
                 .collect(),
             stop_timeout: value("stop_grace_period:")
                 .as_str()
-                .and_then(host::text::values::parse_duration),
+                .and_then(sys::text::values::parse_duration),
             hash,
             ..LocalContainer::default()
         }
@@ -166,7 +166,7 @@ fn caller_without_a_link_gets_it_in_the_first_move_unless_it_has_data() {
 #[test]
 fn stand_in_of_0_4_0_stays_until_its_service_moves() {
     let first = |name| {
-        BTreeMap::from_iter(host::released::files(name))
+        BTreeMap::from_iter(sys::released::files(name))
             .remove("4543c6b2")
             .unwrap()
     };

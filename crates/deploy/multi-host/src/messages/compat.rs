@@ -4,9 +4,9 @@ use compose::{
     options::{DeployOptions, Stage},
     rules::{Advice, Code, FailedCheck},
 };
-use host::text::values::{parse_duration, print_duration};
 use problem::Error;
 use serde::{Deserialize, Serialize};
+use sys::text::values::{parse_duration, print_duration};
 
 use super::{Access, DataMount, HostReport, Input};
 

@@ -10,13 +10,13 @@ use std::{
     path::PathBuf,
 };
 
+use api_types::deploys::ProjectRevision;
 use compose::{
     files::{Conflict, Manifest, Mount, history::PastDeploy},
     output::StopFirst,
     rules::{Action, Data, FailedCheck, teardown::Declarations},
 };
 use docker::is_anonymous_volume;
-use documents::deploys::ProjectRevision;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 
@@ -117,7 +117,7 @@ pub enum Request {
         revision: ProjectRevision,
         hosts: Vec<String>,
     },
-    /// Answers with a [`ServiceStatus`](documents::deploys::ServiceStatus) for each service.
+    /// Answers with a [`ServiceStatus`](api_types::deploys::ServiceStatus) for each service.
     Compare,
     /// Answers with the end of the log of the container with this ID, without secrets.
     LastLines(String),

@@ -4,8 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use api_types::{DeployProgress, deploys::ServiceStatus};
 use compose::options::{Stage, StageKind};
-use documents::{DeployProgress, deploys::ServiceStatus};
 
 use super::schedule::RunStep;
 
@@ -107,7 +107,7 @@ fn restrict(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -> Opt
 
 #[cfg(test)]
 mod tests {
-    use documents::Behaviour;
+    use api_types::Behaviour;
 
     use super::*;
 

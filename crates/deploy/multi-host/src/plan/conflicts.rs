@@ -3,8 +3,8 @@
 use std::path::Path;
 
 use compose::rules::{Advice, Data, FailedCheck, data::Conflict};
-use host::text::some_of;
 use problem::Problem;
+use sys::text::some_of;
 
 use super::{
     facts::{Host, has},

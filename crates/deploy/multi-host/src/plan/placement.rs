@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use compose::rules::Data;
-use host::text::{some_of, suggest::similar};
 use problem::Problem;
+use sys::text::{some_of, suggest::similar};
 
 use super::facts::{Host, UpOptions, services};
 use crate::{

@@ -1,8 +1,8 @@
 //! The checks of variables: each has one value on all hosts, or the run names it.
 
 use compose::files::Environment;
-use host::text::at_most;
 use problem::Problem;
+use sys::text::at_most;
 
 use super::facts::Host;
 use crate::project::References;

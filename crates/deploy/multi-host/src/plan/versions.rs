@@ -5,13 +5,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use api_types::deploys::DIRTY;
 use compose::{
     files::{Environment, history::PastDeploy},
     rules::Data,
 };
-use documents::deploys::DIRTY;
-use host::text::some_of;
 use problem::{Problem, shell_word};
+use sys::text::some_of;
 
 use super::facts::{Host, UpOptions, services};
 use crate::messages::Service;

@@ -13,8 +13,8 @@ use compose::files::{
     names::OVERRIDE_HEAD,
     tree::{files, is_placeholder, is_within},
 };
-use host::{files::user_file, text::some_of};
 use problem::Problem;
+use sys::{files::user_file, text::some_of};
 
 use super::{
     references::{NameSource, References},
@@ -73,7 +73,7 @@ impl Checkout {
 
     /// Names this checkout to the hosts.
     pub fn sender(&self) -> String {
-        format!("{}:{}", host::hostname(), self.root.display())
+        format!("{}:{}", sys::hostname(), self.root.display())
     }
 
     pub fn manifest(&self) -> io::Result<Manifest> {

@@ -13,7 +13,7 @@ use compose::{
     rules::teardown::{Declarations, VolumeName},
 };
 use discovery::parse_switch;
-use host::files::user_file;
+use sys::files::user_file;
 
 use super::{
     builds::BuildSpec,

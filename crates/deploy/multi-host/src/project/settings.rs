@@ -1,8 +1,8 @@
 //! `sidecar.yaml`. Pure.
 
 use compose::files::Label;
-use host::text::suggest::similar;
 use problem::Problem;
+use sys::text::suggest::similar;
 
 use super::{
     variables::{is_name, split_name},

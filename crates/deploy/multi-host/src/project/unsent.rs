@@ -11,7 +11,7 @@ use compose::files::{
     Manifest, below, git,
     tree::{files, is_within, may_be_data},
 };
-use host::text::{counted, some_of};
+use sys::text::{counted, some_of};
 
 use super::{Checkout, builds::fixed_part, yaml::inside};
 use crate::messages::Input;

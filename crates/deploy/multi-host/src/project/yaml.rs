@@ -1,6 +1,6 @@
 //! Loosely typed YAML, and the paths in it.
 
-use host::files::user_file;
+use sys::files::user_file;
 pub(super) use yaml_serde::Value;
 
 pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;

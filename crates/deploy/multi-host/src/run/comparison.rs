@@ -9,8 +9,8 @@ use compose::{
     files::{Manifest, content::quick_id},
     rules::FailedCheck,
 };
-use host::text::some_of;
 use problem::Problem;
+use sys::text::some_of;
 
 use super::hosts::Hosts;
 use crate::{

@@ -4,8 +4,8 @@ use std::{collections::BTreeSet, time::Instant};
 
 use compose::rules::teardown::{Reason, VolumeFacts};
 use docker::is_anonymous_volume;
-use host::text::counted;
 use problem::{Error, Problem};
+use sys::text::counted;
 
 use super::{
     hosts::{Hosts, UNCHANGED},

@@ -3,8 +3,8 @@
 use std::{io, path::Path, thread, time::Instant};
 
 use compose::files::{Manifest, at, content, git};
-use host::text::{at_most, counted, some_of};
 use problem::{Error, Problem};
+use sys::text::{at_most, counted, some_of};
 
 use super::{
     hosts::{Hosts, Reporter},

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use compose::{options::StageKind, rules::Action};
-use host::{lock, text::some_of};
+use sys::{lock, text::some_of};
 
 use crate::{
     plan::{Host, RunStep},

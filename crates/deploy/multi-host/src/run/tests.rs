@@ -10,12 +10,12 @@ use std::{
 };
 
 use discovery::docker::deployed::RunState;
-use host::lock;
 use problem::Error;
 use proptest::{
     prelude::*,
     sample::{Index, select},
 };
+use sys::lock;
 
 use self::fake::{Fault, HOSTS, World};
 use super::{

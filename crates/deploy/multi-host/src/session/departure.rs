@@ -4,9 +4,9 @@
 
 use std::time::Duration;
 
+use api_types::WaitOutcome;
 use catalog::HomeReason;
 use compose::{project::LocalContainer, rules::Data};
-use documents::WaitOutcome;
 use problem::{Error, Exit};
 
 use super::{

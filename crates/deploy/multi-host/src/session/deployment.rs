@@ -8,6 +8,7 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
+use api_types::deploys::{DeployEvent, DeployGoal, ProjectRevision};
 use compose::{
     deploy::{lock, logs},
     files::{
@@ -18,7 +19,6 @@ use compose::{
     options::StageKind,
     programs::Answers,
 };
-use documents::deploys::{DeployEvent, DeployGoal, ProjectRevision};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 
@@ -85,7 +85,7 @@ impl Deployment {
         let name = format!(
             ".sidecar-up-{}-{:x}",
             opening.project,
-            host::fnv1a(host.name.bytes())
+            sys::fnv1a(host.name.bytes())
         );
         let scratch = Scratch::create(Path::new(&opening.home).join(name))?;
 

@@ -69,7 +69,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
     .to_string();
     match agent.describe(&mut host).await {
         Err(error) if opening.is_agent_optional && error.exit == Exit::Unreachable => {
-            host.name = host::hostname();
+            host.name = sys::hostname();
         }
         outcome => outcome?,
     }

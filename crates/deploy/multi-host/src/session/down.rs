@@ -5,6 +5,7 @@ use std::{
     path::{Path, PathBuf},
 };
 
+use api_types::deploys::DeployEvent;
 use compose::{
     deploy::snapshots,
     engine::{Store, list_volumes},
@@ -16,7 +17,6 @@ use compose::{
 };
 use discovery::docker::compose::PROJECT;
 use docker::DockerClient;
-use documents::deploys::DeployEvent;
 use problem::{Error, Problem};
 
 use super::{

@@ -247,7 +247,7 @@ impl<'a> Inspector<'a> {
         HostFiles::Some(
             lines
                 .collect::<Option<String>>()
-                .map(|text| host::fnv1a(text.bytes())),
+                .map(|text| sys::fnv1a(text.bytes())),
         )
     }
 

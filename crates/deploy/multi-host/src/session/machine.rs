@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
-use docker::DockerClient;
-use documents::{
+use api_types::{
     Homes, Instance, Waited,
     deploys::{DeployEvent, DeployGoal, ServiceStatus},
 };
+use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
+use docker::DockerClient;
 use problem::Error;
 
 use crate::messages::{Description, Opening};

@@ -33,8 +33,8 @@ use std::{
     thread,
 };
 
+use api_types::deploys::ServiceStatus;
 use compose::{console::Console, deploy::lock, files::privileged::as_root};
-use documents::deploys::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
 
@@ -72,7 +72,7 @@ struct State {
 /// Answers requests until the connection ends. `opening` is the argument of the command.
 pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<Exit, Error> {
     // Another session leaves a single file to root.
-    if let Ok(operation) = host::json::decode(opening) {
+    if let Ok(operation) = sys::json::decode(opening) {
         compose::files::perform(&operation, &mut io::stdin())?;
         return Ok(Exit::Ok);
     }

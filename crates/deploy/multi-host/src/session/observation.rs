@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use api_types::Instance;
 use compose::engine::project_label;
-use documents::Instance;
 
 use super::machine::{Machine, Member};
 

@@ -2,6 +2,7 @@
 
 use std::{collections::BTreeSet, fs, io, path::Path};
 
+use api_types::deploys::DeployGoal;
 use compose::{
     console::Console,
     data::{doubts::doubts, homes::accept_copies},
@@ -14,7 +15,6 @@ use compose::{
     preparation::{Cluster, Facts, Source},
     programs::Answers,
 };
-use documents::deploys::DeployGoal;
 use problem::{Error, Exit};
 use serde::{Deserialize, Serialize};
 

@@ -26,7 +26,7 @@ pub(super) fn substitute(
     source: &mut Source,
 ) -> Result<Vec<Mount>, Error> {
     let (project, files) = (&mut source.project, &mut source.files);
-    let mut document: Value = host::json::decode(&project.document).unwrap_or_default();
+    let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
     leave_view(&mut document, scratch, &directory.root);
     let document = document.to_string();
 

@@ -7,8 +7,8 @@ use std::{
 };
 
 use compose::{console::Console, files::Environment, programs::Compose};
-use host::programs::program_output::run_blocking;
 use problem::Error;
+use sys::programs::program_output::run_blocking;
 
 use crate::transport::Inbox;
 

@@ -6,9 +6,9 @@ use std::{
 };
 
 use data_encoding::BASE64URL_NOPAD;
-use host::json;
 use problem::Error;
 use serde::{Serialize, de::DeserializeOwned};
+use sys::json;
 
 use crate::messages::Opening;
 

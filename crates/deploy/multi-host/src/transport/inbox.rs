@@ -12,12 +12,12 @@ use std::{
 };
 
 use compose::files::at;
-use host::lock;
 use problem::Error;
 use rustix::{
     event::{PollFd, PollFlags, Timespec, poll},
     process::{Pid, Signal, WaitId, WaitIdOptions, kill_process, waitid},
 };
+use sys::lock;
 
 use super::frames::Frame;
 

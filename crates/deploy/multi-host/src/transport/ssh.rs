@@ -11,12 +11,12 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::lock;
 use problem::{Error, Problem};
 use rustix::{
     event::{PollFd, PollFlags, poll},
     io::Errno,
 };
+use sys::lock;
 
 use super::{
     frames::{Frame, GREETING, HEARTBEAT_INTERVAL, PROTOCOL},

@@ -2,7 +2,7 @@
 
 use std::process::Command;
 
-use host::programs::program_output::run_blocking;
+use sys::programs::program_output::run_blocking;
 
 /// In seconds. Without a timeout, a dead host takes minutes to notice.
 const TIMEOUT: u32 = 15;

@@ -25,7 +25,7 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
-use host::text::counted;
+use sys::text::counted;
 
 /// Clocks with a smaller offset are not corrected. Half of the accepted lead of stamps, so that two
 /// hosts with opposite offsets still accept each other's records.

@@ -3,8 +3,8 @@
 use std::{net::IpAddr, ops::Range};
 
 use catalog::{Homes, Timestamp};
-use host::files::state_file::{Kind, StateDirectory, StateFile};
 use serde::{Deserialize, Serialize};
+use sys::files::state_file::{Kind, StateDirectory, StateFile};
 
 pub(crate) const FILE: StateFile = StateFile {
     name: "homes.json",

@@ -6,10 +6,10 @@ use std::{
 };
 
 use catalog::{HomeError, HomeReason, Homes, LocalHost};
-use host::{files::state_file::StateDirectory, lock, task::until};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
 use routes::View;
+use sys::{files::state_file::StateDirectory, lock, task::until};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 

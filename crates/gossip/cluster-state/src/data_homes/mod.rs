@@ -33,7 +33,7 @@ mod tests {
 
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
-        use host::released::{assert_messages_survive, assert_state_survives, gossip};
+        use sys::released::{assert_messages_survive, assert_state_survives, gossip};
         assert_state_survives(FILE, |directory| {
             FILE.encode(&homes_file::load(directory, "alpha", [10, 0, 0, 1].into()))
         });

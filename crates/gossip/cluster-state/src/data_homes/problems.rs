@@ -1,9 +1,9 @@
 //! The texts about homes that only an agent's comparisons reveal. Pure.
 
 use catalog::HomeError;
-use host::text::some_of;
 use problem::Problem;
 use routes::DATA_PART;
+use sys::text::some_of;
 
 /// Returns the warning about agents that cannot follow a home.
 pub fn older_agents_problem(hosts: &[String]) -> Problem {

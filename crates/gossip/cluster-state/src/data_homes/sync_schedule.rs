@@ -5,10 +5,10 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::backoff::Backoff;
 use memberlist::Member;
 use rand::{RngExt as _, seq::SliceRandom as _};
 use rand_pcg::Pcg64Mcg;
+use sys::backoff::Backoff;
 
 /// Pauses between comparisons, from the last change on.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));

@@ -3,8 +3,8 @@
 use std::{cmp::Reverse, time::Duration};
 
 use catalog::{DepartedHost, Departure, Timestamp, json};
-use host::files::state_file::{Kind, StateDirectory, StateFile};
 use memberlist::Lost;
+use sys::files::state_file::{Kind, StateDirectory, StateFile};
 
 use crate::join::known_members::KnownMembers;
 
@@ -79,7 +79,7 @@ pub(crate) fn bounded(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
 
 /// Returns the content of the file.
 pub(crate) fn encode(hosts: Vec<DepartedHost>) -> Vec<u8> {
-    host::json::encode(&bounded(hosts))
+    sys::json::encode(&bounded(hosts))
 }
 
 #[cfg(test)]
@@ -124,7 +124,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             encode(directory.load_json(FILE).unwrap())
         });
     }

@@ -11,12 +11,12 @@ pub mod silent_host_evidence;
 use std::{sync::Arc, time::Duration};
 
 use catalog::{DepartedHost, Departure, Snapshot, Timestamp};
-use host::{files::state_file::StateDirectory, task::blocking};
 use memberlist::{ClusterId, Handle, Member, NodeState, node::NAME_BYTES_MAX};
 use rand::{RngExt as _, SeedableRng as _, seq::IndexedRandom as _};
 use rand_pcg::Pcg64Mcg;
 use routes::View;
 use serde::{Deserialize, Serialize};
+use sys::{files::state_file::StateDirectory, task::blocking};
 use tokio::{
     sync::{mpsc, watch},
     time::{sleep, timeout},
@@ -374,7 +374,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use host::released::{assert_messages_survive, gossip};
+        use sys::released::{assert_messages_survive, gossip};
         assert_messages_survive::<PeerQuestion>(gossip("departed-question"));
         assert_messages_survive::<Vec<DepartedHost>>(gossip("departed-answer"));
     }

@@ -13,9 +13,9 @@ use std::{
 use bytes::Bytes;
 use catalog::{Difference, Service, Snapshot, json};
 use futures_util::future::BoxFuture;
-use host::lock;
 use memberlist::Handle;
 use routes::View;
+use sys::lock;
 use tokio::sync::{Semaphore, watch};
 
 use crate::{

@@ -25,7 +25,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 
 use super::{
     observation::{Observation, Peer, ProbeCounts},

@@ -18,9 +18,9 @@ use std::{
 };
 
 use bytes::Bytes;
-use host::{backoff::Backoff, lock};
 use memberlist::{Handle, JoinError, JoinErrorKind};
 use routes::View;
+use sys::{backoff::Backoff, lock};
 use tokio::{
     sync::{mpsc, oneshot, watch},
     time::sleep,

@@ -3,11 +3,11 @@
 //! The cluster knows the drains, too, but a host without peers cannot ask it, and no record
 //! contains the end of a drain.
 
-use host::{
+use serde::{Deserialize, Serialize};
+use sys::{
     files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
-use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
@@ -145,7 +145,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             FILE.encode(&load(directory).unwrap())
         });
     }

@@ -20,9 +20,9 @@ use std::{
 };
 
 use catalog::{Now, Timestamp};
-use host::{backoff::Backoff, text::to_millis};
 use problem::{Code, Problem};
 use serde::{Deserialize, Serialize};
+use sys::{backoff::Backoff, text::to_millis};
 
 use crate::cluster_time::{ClockOffset, TOLERANCE};
 

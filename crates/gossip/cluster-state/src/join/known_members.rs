@@ -16,9 +16,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use host::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use memberlist::{ClusterId, Handle, Lost, Member, Membership};
 use serde::{Deserialize, Serialize};
+use sys::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
@@ -411,7 +411,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             FILE.encode(&directory.load_json::<MembersFile>(FILE).unwrap())
         });
     }

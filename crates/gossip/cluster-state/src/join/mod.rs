@@ -21,8 +21,8 @@ use tracing::info;
 
 use self::seeds::{LineSource, Seed, SeedError, SeedErrorKind, Seeds};
 use crate::status::{ClusterStatus, SeedStatus};
-use host::backoff::Backoff;
 use net::{bind_address, resolver::Resolver};
+use sys::backoff::Backoff;
 
 /// First pause after an attempt that left seeds missing.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);

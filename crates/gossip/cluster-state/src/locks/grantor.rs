@@ -8,13 +8,13 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use host::{
+use memberlist::Handle;
+use routes::View;
+use sys::{
     files::state_file::{Kind, StateDirectory, StateFile},
     lock,
     task::blocking,
 };
-use memberlist::Handle;
-use routes::View;
 use tokio::{
     sync::{Notify, watch},
     time::{sleep_until, timeout},
@@ -122,7 +122,7 @@ mod tests {
 
     #[test]
     fn files_and_messages_of_released_versions_are_read_and_written() {
-        use host::released::{assert_messages_survive, assert_state_survives, gossip};
+        use sys::released::{assert_messages_survive, assert_state_survives, gossip};
         assert_state_survives(FILE, |directory| {
             FILE.encode(lock(&Grantor::load(directory.clone()).granting).table())
         });

@@ -8,10 +8,10 @@ use std::{
 
 use discovery::docker::jobs::Jobs;
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use host::task::{blocking, until};
 use memberlist::Handle;
 use problem::{Problem, Reporter};
 use routes::View;
+use sys::task::{blocking, until};
 use tokio::sync::{mpsc, watch};
 
 use super::{

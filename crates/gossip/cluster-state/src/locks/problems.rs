@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use catalog::Snapshot;
-use host::text::at_most;
 use problem::{Problem, shell_word};
+use sys::text::at_most;
 
 use super::{grantor::FILE, grantor_choice::Members};
 

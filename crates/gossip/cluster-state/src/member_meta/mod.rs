@@ -11,9 +11,9 @@ use std::{borrow::Cow, net::SocketAddr, time::Duration};
 use bytes::Bytes;
 pub use catalog::MemberKind as Kind;
 use catalog::{Fingerprint, Locality, Timestamp, TunnelHost, json};
-use host::version::Version;
 use memberlist::{ClusterId, Member, Membership, MembershipCodec, node::META_BYTES_MAX};
 use serde_json::value::RawValue;
+use sys::version::Version;
 
 /// Version of the replication protocol between agents: records are valid while their host is a
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
@@ -135,7 +135,7 @@ impl<'a> RawFields<'a> {
             return (Kind::Go, Self::default());
         }
         let text = str::from_utf8(meta).unwrap_or_default();
-        match host::json::decode::<Self>(text) {
+        match sys::json::decode::<Self>(text) {
             Ok(fields) if raw(fields.generation) == GENERATION => (Kind::Ours, fields),
             Ok(fields) => (Kind::Go, fields),
             Err(_) => (Kind::Foreign, Self::default()),
@@ -177,7 +177,7 @@ impl<'a> MemberMeta<'a> {
         let (kind, fields) = RawFields::parse(meta);
         let cluster_name = match unquoted(fields.cluster_name) {
             name if name.contains('\\') => {
-                Cow::Owned(host::json::decode(raw(fields.cluster_name)).unwrap_or_default())
+                Cow::Owned(sys::json::decode(raw(fields.cluster_name)).unwrap_or_default())
             }
             name => Cow::Borrowed(name),
         };

@@ -394,7 +394,7 @@ mod tests {
 
     #[test]
     fn messages_of_released_versions_survive() {
-        use host::released::{assert_messages_survive, gossip};
+        use sys::released::{assert_messages_survive, gossip};
         assert_messages_survive::<ReachReport>(gossip("reach-answer"));
     }
 }

@@ -2,9 +2,9 @@
 
 use std::net::SocketAddr;
 
-use host::text::at_most;
 use net::bind_address;
 use problem::{Problem, Reporter, shell_word};
+use sys::text::at_most;
 use tokio::sync::watch;
 
 use crate::status::{ClosedPath, ClusterStatus, UnreachableInstance, UnreachablePeer};

@@ -9,7 +9,7 @@ use std::{
 };
 
 use catalog::{Now, Service, Status, Timestamp, Traits};
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 
 use super::{InstanceKey, Replica};
 

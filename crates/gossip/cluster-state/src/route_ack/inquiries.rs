@@ -6,7 +6,7 @@ use std::{
 };
 
 use catalog::{Snapshot, Upkeep};
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 
 use super::{Applied, Confirmation, Expected, RoutedState, StoredRecord, Subject};
 use crate::drains::InstanceKey;

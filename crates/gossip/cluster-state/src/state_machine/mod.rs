@@ -50,7 +50,7 @@ use crate::{
     },
 };
 use health::LocalUpdate;
-use host::{log::log_limiter::LogLimiter, text::to_millis};
+use sys::{log::log_limiter::LogLimiter, text::to_millis};
 
 /// Minimum time between two log lines about the same trouble with the same peer.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);

@@ -337,7 +337,7 @@ fn impossible_stamps_cause_few_exchanges() {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(host::test_effort::sample_or_full(8, 64)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(8, 64)))]
 
     #[test]
     fn wrong_clocks_neither_lose_nor_revive_services(

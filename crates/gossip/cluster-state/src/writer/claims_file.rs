@@ -6,12 +6,12 @@
 use std::{collections::BTreeMap, time::Duration};
 
 use catalog::PortClaim;
-use host::{
+use routes::LocalClaimState;
+use serde::{Deserialize, Serialize};
+use sys::{
     files::state_file::{Kind, StateDirectory, StateFile},
     task::changed,
 };
-use routes::LocalClaimState;
-use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::sleep};
 use tokio_util::sync::CancellationToken;
 
@@ -127,7 +127,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(FILE, |directory| {
+        sys::released::assert_state_survives(FILE, |directory| {
             FILE.encode(&document(load(directory)))
         });
     }

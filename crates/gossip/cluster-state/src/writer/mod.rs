@@ -13,8 +13,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{Change, DepartedHost, LocalHost, Now};
-use host::journal::SharedJournal;
 use routes::{RouteDeriver, View};
+use sys::journal::SharedJournal;
 use tokio::sync::{mpsc, oneshot, watch};
 
 use self::{change_logging::ChangeLog, claims_file::StoredClaims, suspend::SuspendDetector};
@@ -515,7 +515,7 @@ impl Inputs {
             Some(request) = self.routing_rx.recv() => Some(Input::Routing(request)),
             Ok(()) = self.routed_rx.changed() => Some(Input::Routed(self.routed_rx.borrow_and_update().clone())),
             Ok(()) = self.host_rx.changed() => Some(Input::Tick),
-            () = host::task::until(deadline.map(Into::into)) => Some(Input::Tick),
+            () = sys::task::until(deadline.map(Into::into)) => Some(Input::Tick),
         }
     }
 

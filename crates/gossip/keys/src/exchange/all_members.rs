@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use cluster::member_meta;
+use cluster_state::member_meta;
 use futures_util::{StreamExt as _, stream};
 use memberlist::Member;
 use tracing::debug;

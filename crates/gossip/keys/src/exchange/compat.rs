@@ -6,7 +6,7 @@
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
-use cluster::{
+use cluster_state::{
     member_meta::{self, Feature, MemberMeta},
     peer_query::{self, QueryResponder, Topic},
 };

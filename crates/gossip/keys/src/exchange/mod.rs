@@ -22,9 +22,9 @@ use std::{
 };
 
 use catalog::Fingerprint;
-use host::task::blocking;
 use memberlist::{AppConnection, Handle, JoinError, Key};
 use serde::{Deserialize, Serialize};
+use sys::task::blocking;
 use tokio::{sync::mpsc, task::JoinSet, time::timeout};
 use tracing::{debug, info};
 
@@ -427,7 +427,7 @@ impl KeyServer {
         while let Some(incoming) = streams_rx.recv().await {
             while tasks.try_join_next().is_some() {}
             let server = self.clone();
-            host::task::spawn_in(&mut tasks, async move {
+            sys::task::spawn_in(&mut tasks, async move {
                 let peer = incoming.stream.peer_addr().ok();
                 if let Err(error) = within(ANSWER_TIMEOUT, server.answer(incoming)).await {
                     debug!(?peer, %error, "a call has failed");

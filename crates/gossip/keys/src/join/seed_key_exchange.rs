@@ -2,7 +2,7 @@
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
-use cluster::join::{
+use cluster_state::join::{
     KeyRenewal, Renewal,
     seeds::{SeedError, SeedErrorKind},
 };
@@ -11,7 +11,7 @@ use futures_util::{
     future::{BoxFuture, join_all},
     stream::FuturesUnordered,
 };
-use host::task::blocking;
+use sys::task::blocking;
 
 use crate::{
     exchange::{ExchangeError, ExpectedHost, Extent, Holding, compat},
@@ -20,7 +20,7 @@ use crate::{
     trust::Refusal,
 };
 
-/// The keys of an agent as its [`cluster::join::Joiner`] needs them.
+/// The keys of an agent as its [`cluster_state::join::Joiner`] needs them.
 #[derive(Debug)]
 pub struct SeedKeys(pub Arc<KeyStore>);
 

@@ -5,10 +5,10 @@
 
 use std::{io, net::SocketAddr, sync::Arc};
 
-use cluster::join::seeds::{SeedError, SeedErrorKind};
+use cluster_state::join::seeds::{SeedError, SeedErrorKind};
 use futures_util::{StreamExt as _, stream::FuturesUnordered};
-use host::files::state_file::StateDirectory;
 use memberlist::Handle;
+use sys::files::state_file::StateDirectory;
 
 use crate::{
     exchange::{ExchangeError, ExpectedHost, Extent, Outcome},

@@ -4,13 +4,13 @@ use std::{fs, net::Ipv4Addr, path::PathBuf, time::Duration};
 
 use bytes::Bytes;
 use catalog::Fingerprint;
-use cluster::{
+use cluster_state::{
     join::{KeyRenewal as _, Renewal},
     peer_query::{QueryResponder, Topic},
 };
-use host::files::state_file::StateDirectory;
 use memberlist::{AppConnection, Entrances, Handle, Keyring, SharedPort};
 use net::host_key::fingerprint_of;
+use sys::files::state_file::StateDirectory;
 use tempfile::TempDir;
 use tokio::sync::mpsc;
 

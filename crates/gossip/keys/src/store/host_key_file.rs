@@ -8,8 +8,8 @@ use std::{io, net::IpAddr};
 
 use catalog::TunnelKey;
 use data_encoding::BASE64;
-use host::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use serde::{Deserialize, Serialize};
+use sys::files::state_file::{Kind, StateDirectory, StateFile, is_copied};
 use tracing::info;
 use zeroize::Zeroizing;
 
@@ -157,7 +157,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(HOST_KEY, |directory| {
+        sys::released::assert_state_survives(HOST_KEY, |directory| {
             HOST_KEY.encode(&directory.load(HOST_KEY, parse).unwrap())
         });
     }

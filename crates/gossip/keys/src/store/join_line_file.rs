@@ -4,8 +4,8 @@
 
 use std::{io, path::Path};
 
-use host::files::state_file::{Kind, StateFile};
 use serde::{Deserialize, Serialize};
+use sys::files::state_file::{Kind, StateFile};
 
 use crate::token::JoinToken;
 
@@ -71,7 +71,7 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_are_read_and_written() {
-        host::released::assert_state_survives(LINE, |directory| {
+        sys::released::assert_state_survives(LINE, |directory| {
             let directory = directory.path().unwrap();
             write(directory, &read(directory).unwrap().unwrap()).unwrap();
             fs::read(directory.join(LINE_FILE)).unwrap()

@@ -17,10 +17,10 @@ use std::{
 };
 
 use catalog::{Fingerprint, TunnelKey};
-use cluster::{attachment_state::Attachment, member_meta};
-use host::{files::state_file::StateDirectory, lock, task::blocking};
+use cluster_state::{attachment_state::Attachment, member_meta};
 use memberlist::{Handle, Key, Member};
 use net::host_key::fingerprint_of;
+use sys::{files::state_file::StateDirectory, lock, task::blocking};
 use tokio::sync::{Notify, watch};
 use tracing::{info, warn};
 

@@ -5,9 +5,9 @@
 use std::{io, net::IpAddr};
 
 use catalog::TunnelKey;
-use host::files::state_file::StateDirectory;
 use memberlist::Key;
 use net::host_key::fingerprint_of;
+use sys::files::state_file::StateDirectory;
 
 use crate::{
     key_document::KeyDocument,

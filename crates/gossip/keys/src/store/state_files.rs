@@ -3,12 +3,12 @@
 
 use std::{fs, io, path::Path};
 
-use host::{
+use memberlist::Key;
+use serde::{Deserialize, Serialize};
+use sys::{
     files::state_file::{Kind, StateDirectory, StateFile},
     text::at_most,
 };
-use memberlist::Key;
-use serde::{Deserialize, Serialize};
 
 use crate::{
     key_document::{self, KeyDocument, Protection, StoredKeys},
@@ -126,10 +126,10 @@ mod tests {
 
     #[test]
     fn files_of_released_versions_survive() {
-        host::released::assert_state_survives(KEYS, |directory| {
+        sys::released::assert_state_survives(KEYS, |directory| {
             load_keys(directory).unwrap().encode().as_bytes().into()
         });
-        host::released::assert_state_survives(ROSTER, |directory| {
+        sys::released::assert_state_survives(ROSTER, |directory| {
             let roster = load_roster(directory).unwrap();
             ROSTER.encode(&RosterFile { roster })
         });

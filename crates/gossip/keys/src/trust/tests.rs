@@ -409,7 +409,7 @@ impl Story {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(host::test_effort::sample_or_full(8, 64)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(8, 64)))]
 
     #[test]
     fn expelled_machine_never_gets_a_later_key_and_no_other_host_is_lost(

@@ -7,7 +7,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
+use cluster_state::{
     attachment_state::Attachment,
     detached::{
         Action, Decision, Observation, Peer, ProbeCounts, Purpose, change_feed,

@@ -3,7 +3,7 @@
 use std::{cell::RefCell, collections::BTreeSet, net::SocketAddr, rc::Rc, time::Instant};
 
 use catalog::{Now, Status, Timestamp};
-use cluster::{
+use cluster_state::{
     join::{known_members::KnownMembers, seeds::Seed},
     member_meta::{self, MemberMeta},
     replica::Replica,

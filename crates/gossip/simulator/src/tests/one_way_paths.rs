@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::attachment_state::Attachment;
+use cluster_state::attachment_state::Attachment;
 use memberlist::sim::{Firewall, HostId};
 use rand::{RngExt, SeedableRng, seq::IndexedRandom};
 use rand_pcg::Pcg64Mcg;

@@ -4,7 +4,7 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use cluster::join::known_members::KnownMembers;
+use cluster_state::join::known_members::KnownMembers;
 use memberlist::{NodeState, sim::HostId};
 use rand::{
     RngExt, SeedableRng,

@@ -121,7 +121,7 @@ impl StoredChoice {
 
     /// Returns `None` for any other volume.
     pub fn of_volume(volume: &Volume) -> Option<Self> {
-        let label: Value = host::json::decode(volume.label(LABEL)?).ok()?;
+        let label: Value = sys::json::decode(volume.label(LABEL)?).ok()?;
         let head = ChoiceHead::deserialize(&label).ok()?;
         let body = match head.version {
             ..=VERSION => Some(ChoiceBody::deserialize(&label["choice"]).ok()?),

@@ -13,7 +13,7 @@ use std::{
 
 /// Mount points of control groups. An agent in a container may have those of the host beside its own.
 static ROOTS: LazyLock<Vec<PathBuf>> =
-    LazyLock::new(|| host::process::control_groups::mount_points().unwrap_or_default());
+    LazyLock::new(|| sys::process::control_groups::mount_points().unwrap_or_default());
 /// Maximum number of groups that one search visits, and that it returns for one container.
 const VISITED_MAX: usize = 16_384;
 const GROUPS_MAX: usize = 64;

@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn jobs_of_released_versions_are_recognised() {
-        for (release, text) in host::released::files("job-labels.json") {
+        for (release, text) in sys::released::files("job-labels.json") {
             let labels: serde_json::Value = serde_json::from_str(&text).unwrap();
             let listed = job_containers(&[parse(json!({ "Id": "0f", "Labels": labels }))]);
             let job = &listed["0f"];

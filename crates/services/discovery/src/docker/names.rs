@@ -6,7 +6,7 @@ use docker::Container;
 use regex::Regex;
 
 use super::project;
-use host::text::invisible;
+use sys::text::invisible;
 
 /// Rule for the names of services.
 #[derive(Debug, Clone)]

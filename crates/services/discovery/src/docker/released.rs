@@ -29,7 +29,7 @@ fn released_labels_have_an_effect() {
         conclusions(&[base, "NoSuchLabel=true"]),
         conclusions(&[base])
     );
-    for line in host::released::lines("labels") {
+    for line in sys::released::lines("labels") {
         let labels = Vec::from_iter([base].into_iter().chain(line.split(' ')));
         let (_, preconditions) = labels.split_last().unwrap();
         assert_ne!(conclusions(&labels), conclusions(preconditions), "{line}");

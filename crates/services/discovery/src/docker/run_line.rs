@@ -4,9 +4,9 @@
 //! a container with a setting that is not known here gets no line.
 
 use docker::short_id;
-use host::text::invisible;
 use problem::shell_word;
 use serde_json::Value;
+use sys::text::invisible;
 
 use super::{correction::Correction, labels};
 

@@ -55,7 +55,7 @@ impl StandInCallers {
         if !has_callers(&running, service) {
             return false;
         }
-        let commands = host::task::blocking(|| command_lines("docker")).await;
+        let commands = sys::task::blocking(|| command_lines("docker")).await;
         has_callers(&stopped_by(&commands, &running), service)
             || self.client().ping(PING_TIMEOUT).await.is_err()
     }

@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use docker::{Container, SERVICE_PORT, short_id};
-use host::text::{abridged, counted};
+use sys::text::{abridged, counted};
 
 use super::diagnose::absence;
 use crate::Instance;

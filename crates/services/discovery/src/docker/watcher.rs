@@ -25,12 +25,12 @@ use docker::{
     Container, DockerClient, EngineError, EngineEvent, EventAction, KILL, Listing, Network,
     Unreadable, is_stop_signal, short_id,
 };
-use host::{
+use net::resolver::Resolver;
+use problem::Reporter;
+use sys::{
     backoff::{Backoff, jittered},
     task::until,
 };
-use net::resolver::Resolver;
-use problem::Reporter;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use self::{

@@ -21,8 +21,8 @@ use super::{
     exec_auth::PluginRunner,
     kubeconfig,
 };
-use host::files::{secret_file, user_file};
 use net::{connector::Address, pem, trusted_certs};
+use sys::files::{secret_file, user_file};
 
 /// Maximum time for which data from files is used.
 const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
@@ -70,7 +70,7 @@ struct CachedCredentials {
 impl CredentialCache {
     pub(super) fn new(access: Access) -> Self {
         let plugins = PluginRunner::default();
-        let reaper = host::task::spawn(plugins.orphans.clone().run(CancellationToken::new()));
+        let reaper = sys::task::spawn(plugins.orphans.clone().run(CancellationToken::new()));
         Self {
             access,
             cached: Mutex::new(CachedCredentials {
@@ -149,7 +149,7 @@ async fn account(
     };
     let tls = if has_tls {
         let authority = directory.join("ca.crt");
-        let trusted = host::task::spawn_blocking(move || account_certificates(&authority));
+        let trusted = sys::task::spawn_blocking(move || account_certificates(&authority));
         let trusted = trusted.await.map_err(|error| error.to_string())??;
         Some(tls(trusted, None, &server.host)?)
     } else {

@@ -16,7 +16,7 @@ use tokio::{
 };
 
 use super::yaml::parse;
-use host::programs::{command::Group, reaper::ProcessReaper};
+use sys::programs::{command::Group, reaper::ProcessReaper};
 
 /// Timeout of a program: some query a distant server.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);

@@ -17,8 +17,8 @@ use super::{
     exec_auth::{Plugin, PluginRunner},
     yaml::parse,
 };
-use host::{files::user_file, text::invisible};
 use net::{connector::Address, pem, trusted_certs};
+use sys::{files::user_file, text::invisible};
 
 #[derive(Deserialize)]
 #[serde(rename_all = "kebab-case")]
@@ -136,7 +136,7 @@ async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredenti
         let trusted = match authority {
             Some(text) => pem::authorities(&text)
                 .map_err(|error| format!("certificate-authority: {error}"))?,
-            None => host::task::spawn_blocking(trusted_certs::system)
+            None => sys::task::spawn_blocking(trusted_certs::system)
                 .await
                 .map_err(|error| error.to_string())?
                 .map_err(|error| error.to_string())?,
@@ -301,7 +301,7 @@ async fn content(
         return Ok(None);
     };
     let path = directory.join(file);
-    let reading = host::task::spawn_blocking(move || user_file::read_pem(&path, FILE_BYTES_MAX));
+    let reading = sys::task::spawn_blocking(move || user_file::read_pem(&path, FILE_BYTES_MAX));
     let content = reading.await.map_err(|error| error.to_string())?;
     // The error has no path, which may be the secret itself.
     let content = content.map_err(|error| format!("{key}: {error}"))?;

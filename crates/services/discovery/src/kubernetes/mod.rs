@@ -46,8 +46,8 @@ use self::{
     watch::{Event, Selection},
 };
 use super::{SourceEvent, SourceName, SourceSender, Sources, status::StatusReporter};
-use host::task::until;
 use net::{connector::Dialer, resolver::Resolver};
+use sys::task::until;
 
 pub use self::access::Access;
 

@@ -13,7 +13,7 @@ use super::{
     transport::{ApiError, ApiResponse, Connector, Transport},
     watch::{Event, ListWatch, Selection, WATCH_SECONDS, WatchError},
 };
-use host::backoff::{Backoff, jittered};
+use sys::backoff::{Backoff, jittered};
 
 /// Minimum and maximum delay before a retry, unless the server asks for more.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));

@@ -3,7 +3,7 @@
 use serde::de::DeserializeOwned;
 use yaml_serde::Location;
 
-use host::files::user_file;
+use sys::files::user_file;
 
 /// Parses YAML, of which JSON is a subset.
 ///

@@ -5,7 +5,7 @@
 
 use std::{net::IpAddr, time::Duration};
 
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 use tokio::time::Instant;
 
 /// Time for which an address may accept no connection although a check passes. That check may use another address, or none.

@@ -13,12 +13,12 @@ use std::{
 };
 
 use catalog::{LocalHost, LocalityPolicy, Port};
-use host::task::until;
 use net::{
     interfaces::source_towards,
     resolver::{NameTracker, Resolver},
 };
 use problem::Problem;
+use sys::task::until;
 use tokio::{sync::watch, task::JoinSet, time::Instant};
 use tracing::info;
 
@@ -73,7 +73,7 @@ impl DnsNames {
             tracker,
             names,
             closing_services: BTreeSet::new(),
-            hostnames: [config.hostname.clone(), host::hostname()],
+            hostnames: [config.hostname.clone(), sys::hostname()],
             advertise_ip: config.advertise_ip,
             host_tx,
             tests: JoinSet::new(),
@@ -126,7 +126,7 @@ impl DnsNames {
                 }
                 () = until(self.tests_due) => {
                     let ports = self.ports_to_test(|_| true);
-                    host::task::spawn_in(&mut self.tests, PortTests::run(ports));
+                    sys::task::spawn_in(&mut self.tests, PortTests::run(ports));
                     self.tests_due = None;
                     false
                 }

@@ -12,8 +12,8 @@ use serde::de::{
     Deserialize, Deserializer, Error, IgnoredAny, MapAccess, SeqAccess, Unexpected, Visitor,
 };
 
-use host::text::invisible::{self, is_invisible};
-use host::text::values::parse_duration;
+use sys::text::invisible::{self, is_invisible};
+use sys::text::values::parse_duration;
 
 /// Maximum number of targets in a file.
 const TARGETS_MAX: usize = 10_000;

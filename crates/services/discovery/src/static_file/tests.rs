@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 use tokio::{sync::mpsc, task::JoinHandle, time::timeout};
 
 use super::*;
-use host::files::file_watcher::LOOK_INTERVAL;
+use sys::files::file_watcher::LOOK_INTERVAL;
 
 fn config(path: impl Into<PathBuf>) -> StaticConfig {
     let advertise_ip = "10.77.0.1".parse().unwrap();

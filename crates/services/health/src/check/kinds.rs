@@ -2,13 +2,13 @@
 
 use catalog::Protocol;
 use discovery::{Instance, Remark};
-use host::programs::shell_words;
 use net::{
     connector::Address,
     http_client::{
         HeaderMap, HeaderName, HeaderValue, check_url, shown_reason, without_credentials,
     },
 };
+use sys::programs::shell_words;
 
 use super::{Check, GrpcTarget, HEADER, port};
 

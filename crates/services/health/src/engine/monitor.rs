@@ -134,7 +134,7 @@ impl<P: Probe> HealthChecker<P> {
             // The known fault stands until the new examination has a result.
             Some(container) => {
                 let watch = container.watch(self.generation, self.examined_tx.clone());
-                let examination = AbortOnDropHandle::new(host::task::spawn(watch));
+                let examination = AbortOnDropHandle::new(sys::task::spawn(watch));
                 (kept.fault, Some(examination))
             }
             None => (None, None),
@@ -203,7 +203,7 @@ impl<P: Probe> HealthChecker<P> {
             reports_tx: self.reports_tx.clone(),
         };
         let run = task.run(plan.check.clone(), plan.trial.clone(), plan.policy);
-        Some(AbortOnDropHandle::new(host::task::spawn(run)))
+        Some(AbortOnDropHandle::new(sys::task::spawn(run)))
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 use tokio::{
     sync::mpsc,
     time::{Instant, sleep_until},

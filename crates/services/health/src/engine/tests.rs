@@ -18,7 +18,7 @@ use tokio::{
 
 use super::*;
 use crate::status::Checks;
-use host::programs::test_witness::{Witness, dead};
+use sys::programs::test_witness::{Witness, dead};
 
 use discovery::{Crash, EngineHealth};
 use net::{

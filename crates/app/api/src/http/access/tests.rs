@@ -222,7 +222,7 @@ fn forwarded_request_that_counts_as_local_is_a_problem_for_a_while() {
     let (access, start) = (Access::new(None, false, Vec::new()), Instant::now());
     let has_problem_after = |client, header, now| {
         access.note_forwarding(client, &command_with("/", header).headers, now);
-        host::lock(&access.forwarded).is_some()
+        sys::lock(&access.forwarded).is_some()
     };
     assert!(!has_problem_after(None, "Forwarded", start));
     assert!(has_problem_after(THIS_HOST, "Forwarded", start));

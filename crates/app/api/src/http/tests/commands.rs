@@ -1,6 +1,6 @@
 //! Tests of drain and undrain: the request that the agent receives, and the response.
 
-use cluster::{
+use cluster_state::{
     replica::Commanded,
     route_ack::{Applied, Confirmation},
 };

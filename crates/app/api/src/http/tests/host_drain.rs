@@ -1,6 +1,6 @@
 //! Tests of the drain of a host: the orders that the agent receives, and the response.
 
-use cluster::{
+use cluster_state::{
     drains::{HostDrain, drains_file::Kept},
     route_ack::{Applied, Confirmation},
 };

@@ -3,7 +3,7 @@
 use std::{io::Read as _, net::SocketAddr};
 
 use catalog::{DepartedHost, Departure};
-use cluster::member_meta;
+use cluster_state::member_meta;
 use flate2::read::GzDecoder;
 use memberlist::{NodeState, Versions};
 use routes::{Exclusion, ExclusionReason};

@@ -1,6 +1,6 @@
 //! Tests for `/api/v2/wait`.
 
-use cluster::route_ack::{Applied, Confirmation};
+use cluster_state::route_ack::{Applied, Confirmation};
 
 use super::*;
 

@@ -16,8 +16,8 @@ use std::{
 
 use bytes::Bytes;
 use catalog::{Change, Timestamp};
-use host::journal::{Cursor, Journal, Missed};
 use serde_json::value::RawValue;
+use sys::journal::{Cursor, Journal, Missed};
 use tokio::{
     sync::watch,
     time::{Instant, sleep_until},
@@ -169,7 +169,7 @@ impl EventLog {
         drop(journals);
         let changes = events.iter().filter_map(|event| {
             let (_, data) = str::from_utf8(event).ok()?.split_once("\ndata: ")?;
-            host::json::decode(data).ok()
+            sys::json::decode(data).ok()
         });
         encode(&Changes::<&RawValue> {
             first: (kept > 0).then(|| self.id(last + 1 - kept as u64)),

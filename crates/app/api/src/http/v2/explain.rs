@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use axum::http::{StatusCode, request::Parts};
-use host::task::blocking;
+use sys::task::blocking;
 
 use super::{overview, uncached_json};
 use crate::{
@@ -37,7 +37,7 @@ impl RequestHandler {
         let api_port = client.map_or(0, |client| client.local.port());
         let audience = api.access.audience(head);
         // A task of its own keeps the permit until the work is done, even if the client disconnects.
-        let explaining = host::task::spawn(async move {
+        let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
             let mut world =
                 blocking(move || world(&sources.0, &sources.1, api_port, audience)).await;

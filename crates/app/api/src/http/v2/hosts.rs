@@ -12,12 +12,12 @@ use std::{
 };
 
 use catalog::{Departure, HostRecords, Snapshot, Timestamp};
-use host::version::Version;
 use memberlist::{Member, NodeState};
+use sys::version::Version;
 use tokio::sync::watch;
 
 use crate::schema::{self, Counts, Host, HostCounts, HostKind, HostState};
-use cluster::member_meta::{Kind, MemberMeta};
+use cluster_state::member_meta::{Kind, MemberMeta};
 use routes::View;
 
 /// All hosts known to this agent.
@@ -98,7 +98,7 @@ impl Hosts {
         let snapshot = self.views_rx.borrow().catalog.clone();
         let members = self.members_rx.borrow().clone();
         // Held during the iteration: concurrent callers wait for its result instead of repeating it.
-        let mut latest = host::lock(&self.latest);
+        let mut latest = sys::lock(&self.latest);
         if let Some(document) = &*latest
             && Arc::ptr_eq(&document.members, &members)
             && document.publication >= snapshot.version

@@ -291,7 +291,7 @@ fn uncached_json(content: impl Into<Body>) -> Response {
 /// Adds an entity tag from a hash of the content, for small documents and those that depend on more than a snapshot.
 fn json_with_etag(content: impl Into<Bytes>, head: &Parts) -> Response {
     let content: Bytes = content.into();
-    let tag = format!("\"{:016x}\"", host::fnv1a(content.iter().copied()));
+    let tag = format!("\"{:016x}\"", sys::fnv1a(content.iter().copied()));
     response::conditional(head, &tag, || json(content))
 }
 

@@ -49,7 +49,7 @@ impl RequestHandler {
                 .encoded
                 .make(accepts_gzip, || encode(&cached.summary))
         };
-        let content = host::task::blocking(make).await;
+        let content = sys::task::blocking(make).await;
         Ok(response::no_cache(response::encoded(content, None)))
     }
 }

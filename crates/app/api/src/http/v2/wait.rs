@@ -5,13 +5,13 @@
 
 use std::{sync::Arc, time::Duration};
 
+use api_types::selection::begins_id;
 use axum::http::request::Parts;
 use catalog::{Service, Snapshot};
-use cluster::{
+use cluster_state::{
     route_ack::Applied,
     writer::{InstanceKey, RoutingRequest},
 };
-use documents::selection::begins_id;
 
 use routes::{Exclusion, Routes, View};
 use tokio::{

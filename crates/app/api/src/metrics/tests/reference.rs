@@ -3,19 +3,19 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
-use control::{
+use api_types::deploys::{Difference, ServiceStatus};
+use drivers::{
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},
 };
-use documents::deploys::{Difference, ServiceStatus};
 use health::{CheckResults, Checks};
-use host::released;
 use proxy::{
     builtin::{
         BUCKET_BOUNDS_MICROS, EndpointStatus, PlaneStatus, PortStatus, RequestStatus, TunnelStatus,
     },
     plane::{Detail, Report, Reports},
 };
+use sys::released;
 
 use super::*;
 use crate::{http::tests::passed_check, webhooks::ListenerStatus};

@@ -17,9 +17,9 @@ use compose::{
     preparation::{self, Facts, Source},
     programs::Selection,
 };
-use fleet::session::machine::Member as _;
-use host::text::some_of;
+use multi_host::session::machine::Member as _;
 use problem::{Error, Exit, Problem};
+use sys::text::some_of;
 
 pub(super) use self::options::ProjectOptions;
 use super::{home, local_host::CONSOLE};

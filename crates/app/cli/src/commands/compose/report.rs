@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use api::schema::InstanceStatus;
 use compose::{plan::Plan, preparation::Source, programs::Selection};
-use host::text::some_of;
+use sys::text::some_of;
 
 use crate::terminal::table::Table;
 

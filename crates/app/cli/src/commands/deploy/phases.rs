@@ -21,9 +21,9 @@ use compose::{
     output::StopFirst,
     preparation::{Facts, Source},
 };
-use fleet::session::machine::Member as _;
-use host::text::some_of;
+use multi_host::session::machine::Member as _;
 use problem::{Error, Exit};
+use sys::text::some_of;
 use tokio::time::sleep;
 
 use super::{progress::Printer, report, signals::Interruption};

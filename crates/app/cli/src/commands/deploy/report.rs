@@ -8,8 +8,8 @@ use compose::{
     programs::OverrideFile,
     project::LocalContainer,
 };
-use host::text::{counted, some_of};
 use problem::Problem;
+use sys::text::{counted, some_of};
 
 use crate::terminal::{table::Table, text::printable_message};
 

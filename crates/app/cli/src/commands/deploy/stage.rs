@@ -4,7 +4,7 @@ use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 
 use clap::Args;
 use compose::invocation::{Invocation, Requested};
-use fleet::{
+use multi_host::{
     session::{PartRequest, preflight},
     transport::Frame,
 };

@@ -6,12 +6,12 @@ use api::{
     explain::refused_clients,
     schema::{GuestPort, GuestStatus, Local, Overview, PlaneKind, PortState},
 };
-use cluster::status::ReachabilityState;
+use cluster_state::status::ReachabilityState;
 use discovery::SourceName;
-use host::text::counted;
 use keys::trust::to_seconds;
 use net::port_trouble::AgentPort;
 use problem::{Exit, Finding, Problem, Severity};
+use sys::text::counted;
 
 use super::{join_line::NEW_LINE, taken_ports};
 use crate::{

@@ -26,14 +26,14 @@ pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
 /// Returns whether this process runs in a container with its own network namespace.
 fn is_own_network_of_container() -> bool {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").unwrap_or_default();
-    is_named_by_engine(&host::hostname(), &mounts)
+    is_named_by_engine(&sys::hostname(), &mounts)
 }
 
 /// Returns whether the hostname is the start of the container's ID. Docker and Podman choose such hostnames, except
 /// with `--network host`, which keeps the name of the host.
 fn is_named_by_engine(hostname: &str, mounts: &str) -> bool {
     hostname.len() == 12
-        && host::process::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
+        && sys::process::container::id_in(mounts).is_some_and(|id| id.starts_with(hostname))
 }
 
 #[cfg(test)]

@@ -74,7 +74,7 @@ pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> O
     let clients = clients(&networks.ok()?, &all);
     let tests = clients.into_iter().map(|(subnet, client)| {
         let (open, bridge) = (open.clone(), client.bridge);
-        let test = host::task::spawn_blocking(move || client.test(open, CONNECT_WITHIN));
+        let test = sys::task::spawn_blocking(move || client.test(open, CONNECT_WITHIN));
         (subnet, bridge, test)
     });
     let tests: Vec<_> = tests.collect();

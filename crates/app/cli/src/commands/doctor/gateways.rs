@@ -6,8 +6,8 @@
 use std::{fs, net::IpAddr, time::Duration};
 
 use config::{Config, environment};
-use control::kinds::Kind;
 use discovery::docker::{ClientContainer, Gateway, client_containers};
+use drivers::kinds::Kind;
 use problem::{Finding, Mark, Problem, shell_word};
 
 use crate::api_client::{agent::Agent, settings::Settings};

@@ -4,10 +4,10 @@
 use std::{io, net::SocketAddr, time::Duration};
 
 use config::{Config, advertise::advertise_address};
-use control::kinds::Kind;
-use host::programs::program_output::{output_within, piped};
+use drivers::kinds::Kind;
 use net::{bind_address, port_trouble::AgentPort};
 use problem::{Finding, Problem};
+use sys::programs::program_output::{output_within, piped};
 
 pub(super) const NO_PLANE: &str = "no data plane, so no bind address is needed";
 /// Timeout for a program to print its version.
@@ -42,7 +42,7 @@ fn port(port: AgentPort, address: SocketAddr, config: &Config) -> Finding {
             "becomes available once the agent adds the bind address"
         }
         #[cfg(target_os = "linux")]
-        Err(_) if port == AgentPort::Gossip && control::worker::holds(address) => {
+        Err(_) if port == AgentPort::Gossip && drivers::worker::holds(address) => {
             "is held open by sidecar's proxy until the agent starts again"
         }
         Err(error) => return port.problem(address, &error).into(),
@@ -86,13 +86,13 @@ fn bind_ip(config: &Config) -> Finding {
 
 #[cfg(target_os = "linux")]
 fn bpf(config: &Config) -> Finding {
-    let settings = control::kernel::Settings {
+    let settings = drivers::kernel::Settings {
         bind: config.bind_ip,
         gossip_port: config.gossip_bind.port(),
         reserved_ports: Vec::new(),
         control_group: config.control_group.clone(),
     };
-    match control::kernel::check_requirements(&settings) {
+    match drivers::kernel::check_requirements(&settings) {
         Ok(()) => Finding::ok("kernel", "the kernel loads the BPF programs"),
         Err(error) => error.problem().into(),
     }
@@ -111,5 +111,5 @@ async fn haproxy(name: &str) -> Finding {
         Err(_) => format!("it did not respond within {PROGRAM_TIMEOUT:?}"),
     };
     let problem = Problem::failed("haproxy", format!("cannot start {name}")).because(cause);
-    control::haproxy::missing_program(problem, name).into()
+    drivers::haproxy::missing_program(problem, name).into()
 }

@@ -20,7 +20,7 @@ mod taken_ports;
 #[cfg(test)]
 mod tests;
 
-use ::host::text::counted;
+use ::sys::text::counted;
 use clap::Args;
 use config::{AgentFlags, Config, ConfigError, environment};
 use discovery::SourceName;

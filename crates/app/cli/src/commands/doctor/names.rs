@@ -76,7 +76,7 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
     let agent = Some(listening.ip()).filter(|ip| !ip.is_unspecified());
     let agent = SocketAddr::new(agent.unwrap_or(config.bind_ip), listening.port());
     let tests = clients
-        .map(|client| host::task::spawn_blocking(move || Some((look_up(&client, agent)?, client))));
+        .map(|client| sys::task::spawn_blocking(move || Some((look_up(&client, agent)?, client))));
     let mut results = Vec::new();
     for test in Vec::from_iter(tests) {
         results.extend(test.await.ok().flatten());

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use cluster::{
+use cluster_state::{
     cluster_time::TOLERANCE,
     join::seeds::{Seed, SeedErrorKind, Seeds},
 };
@@ -95,9 +95,9 @@ fn clock(mut offsets: Vec<f64>) -> Option<Finding> {
     Some(match seconds {
         ..NOTABLE_OFFSET_SECONDS => Finding::ok("clock", what),
         _ if seconds < TOLERANCE.as_secs_f64() => {
-            cluster::cluster_time::problem(what).demoted().into()
+            cluster_state::cluster_time::problem(what).demoted().into()
         }
-        _ => cluster::cluster_time::problem(what).into(),
+        _ => cluster_state::cluster_time::problem(what).into(),
     })
 }
 

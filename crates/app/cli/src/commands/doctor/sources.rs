@@ -9,9 +9,9 @@ use discovery::{
     docker::{EngineEndpoint, EngineError, ping_engine},
     kubernetes,
 };
-use host::text::counted;
 use net::resolver::Resolver;
 use problem::{Finding, Problem, shell_word};
+use sys::text::counted;
 
 use crate::static_check;
 

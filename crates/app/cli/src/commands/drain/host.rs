@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use api::schema::{HostCommanded, HostInstance, InstanceStatus, Overview};
-use host::text::{counted, to_millis, values::print_duration};
 use problem::{Error, Exit};
+use sys::text::{counted, to_millis, values::print_duration};
 
 use super::{Options, confirmations, elsewhere, is_complete};
 use crate::{

@@ -5,13 +5,13 @@ mod host;
 
 use std::time::Duration;
 
-use ::host::text::{
+use ::sys::text::{
     some_of, to_millis,
     values::{parse_duration, print_duration},
 };
 use api::schema::{Applied, Commanded, Instance, InstanceStatus};
+use api_types::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 use clap::Args;
-use documents::selection::{PREFIX_CHARS_MIN, by_id, by_name};
 use problem::{Error, Exit, shell_word};
 
 use crate::{

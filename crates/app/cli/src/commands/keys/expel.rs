@@ -2,8 +2,8 @@
 
 use api::schema::{Expelled, Host, HostProblem};
 use clap::Args;
-use host::text::{at_most, counted};
 use problem::{Error, Exit, shell_word};
+use sys::text::{at_most, counted};
 
 use super::key_agent::KeyAgent;
 use crate::{

@@ -11,10 +11,6 @@ use api::schema::Host;
 use catalog::Scope;
 use clap::Args;
 use config::{AgentFlags, advertise::other_addresses, parse::host_port};
-use host::{
-    json,
-    text::{counted, values::print_duration},
-};
 use keys::{
     commands::{GuestOrder, InvitationOrder, JoinOrder},
     guest_line::GuestLine,
@@ -23,6 +19,10 @@ use keys::{
 };
 use net::host_key::fingerprint_of;
 use problem::{Error, Exit, shell_word};
+use sys::{
+    json,
+    text::{counted, values::print_duration},
+};
 use zeroize::Zeroizing;
 
 use super::{join::give_line, key_agent::KeyAgent};

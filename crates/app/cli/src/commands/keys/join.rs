@@ -8,13 +8,13 @@ use std::{
 use api::schema::{HostState, Hosts, Joined, Overview};
 use clap::Args;
 use config::AgentFlags;
-use host::{json, task::blocking};
 use keys::{
     commands::JoinOrder,
     store::command_proof,
     token::{self, JoinToken, TokenError},
 };
 use problem::{Error, Exit, Problem};
+use sys::{json, task::blocking};
 use zeroize::Zeroizing;
 
 use super::{

@@ -19,7 +19,6 @@ use config::{
     advertise::{advertise_address, other_addresses},
     service::RESTART,
 };
-use host::files::private_directory;
 use keys::{
     join::key_probe::{Receiver, is_accepted},
     key_document::{KeyDocument, Protection, StoredKeys},
@@ -29,6 +28,7 @@ use keys::{
     token::{JoinToken, VARIABLE},
 };
 use problem::{Error, Exit, shell_word};
+use sys::files::private_directory;
 
 use super::key_agent::{KeyAgent, OTHER_DIRECTORY, seeds, state_directory, trouble};
 use crate::{
@@ -472,7 +472,7 @@ mod tests {
 
         /// Stores keys as an agent does that starts with this token.
         fn start(&self, token: &JoinToken) -> KeyDocument {
-            let directory = host::files::state_file::StateDirectory::open(self.0.path(), true);
+            let directory = sys::files::state_file::StateDirectory::open(self.0.path(), true);
             let host = HostSettings {
                 name: "h1",
                 ip: [10, 77, 0, 1].into(),

@@ -195,7 +195,7 @@ impl KeyAgent {
     pub(super) fn scripted(config: Config, hosts: Vec<Host>) -> Self {
         Self {
             agent: Agent::of(&Connection::default()).unwrap(),
-            settings: host::json::decode(r#"{"settings":[]}"#).unwrap(),
+            settings: sys::json::decode(r#"{"settings":[]}"#).unwrap(),
             config,
             hosts,
             exclusion: None,

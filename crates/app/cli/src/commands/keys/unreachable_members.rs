@@ -5,7 +5,7 @@
 use std::{net::SocketAddr, time::Duration};
 
 use api::schema::{Host, HostState};
-use host::text::at_most;
+use sys::text::at_most;
 use tokio::{net::TcpStream, time::timeout};
 
 use crate::terminal::text::printable;
@@ -24,7 +24,7 @@ pub(super) async fn warning(hosts: &[Host]) -> Option<String> {
     let tests: Vec<_> = peers
         .filter_map(|peer| {
             let address = peer.address.as_ref()?.parse().ok()?;
-            Some((&peer.name, address, host::task::spawn(connects(address))))
+            Some((&peer.name, address, sys::task::spawn(connects(address))))
         })
         .collect();
     let mut unreachable = Vec::new();

@@ -11,7 +11,7 @@ use std::{
     path::Path,
 };
 
-use host::files::draft::{DEFAULT_MODE, Draft};
+use sys::files::draft::{DEFAULT_MODE, Draft};
 
 /// Outcome of a replacement.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

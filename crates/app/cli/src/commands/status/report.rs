@@ -10,11 +10,11 @@ use api::schema::{
     ServiceSummary,
 };
 use discovery::SourceName;
-use host::text::counted;
 use keys::problems::{INVITE, INVITE_AND_JOIN};
 use net::bind_address::reachable_ip;
 use problem::{Code, Finding, Problem, Severity, shell_word};
 use serde::Serialize;
+use sys::text::counted;
 
 use crate::{
     api_client::address::Place,

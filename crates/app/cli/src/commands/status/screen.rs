@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 
-use host::text::counted;
 use problem::Finding;
+use sys::text::counted;
 
 use super::report::Report;
 use crate::terminal::{

@@ -15,7 +15,7 @@ use std::{
 };
 
 use compose::output::{Sign, StepLine, WARNING};
-use host::lock;
+use sys::lock;
 
 use self::{board::Board, filter::Filter};
 use crate::terminal::{

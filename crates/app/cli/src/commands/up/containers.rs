@@ -6,7 +6,7 @@ use std::{
 };
 
 use clap::Args;
-use fleet::{
+use multi_host::{
     messages::{Container, LogSelection, Opening},
     name,
     plan::Host,

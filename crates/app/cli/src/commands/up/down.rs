@@ -3,7 +3,7 @@
 use std::io::{self, IsTerminal as _};
 
 use clap::Args;
-use fleet::{
+use multi_host::{
     messages::Opening,
     plan::Host,
     run::{
@@ -11,8 +11,8 @@ use fleet::{
         hosts::{self, UNCHANGED},
     },
 };
-use host::text::{counted, some_of};
 use problem::{Error, Exit};
+use sys::text::{counted, some_of};
 
 use super::{options::Target, report};
 use crate::{

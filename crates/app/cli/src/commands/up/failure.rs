@@ -3,7 +3,7 @@
 use std::{collections::BTreeSet, env, path::Path};
 
 use compose::files::git;
-use fleet::plan::{
+use multi_host::plan::{
     Host,
     versions::{Rollback, downgrade_note},
 };

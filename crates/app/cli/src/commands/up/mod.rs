@@ -1,6 +1,6 @@
 //! `sidecar up`, `down`, `ps`, `logs` and `exec`: the flags and the output of the commands for all hosts of a `sidecar.yaml`.
 //!
-//! `fleet::run` does the work.
+//! `multi_host::run` does the work.
 
 pub(super) mod containers;
 pub(super) mod down;
@@ -11,7 +11,7 @@ mod signals;
 
 use std::time::Instant;
 
-use fleet::run::{hosts, up, verify};
+use multi_host::run::{hosts, up, verify};
 use problem::{Error, Exit};
 
 pub(super) use self::options::Options;
@@ -29,7 +29,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     }
     let checkout = args.target.checkout()?;
     let (project, options) = (&checkout.references.name, &args.for_checkout(&checkout));
-    let opening = fleet::messages::Opening {
+    let opening = multi_host::messages::Opening {
         writes_files: true,
         needs_root: options.deploy.move_data,
         has_terminal: output.can_redraw(),

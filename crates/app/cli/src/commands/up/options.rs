@@ -4,7 +4,7 @@ use std::{env, path::PathBuf};
 
 use clap::Args;
 use compose::{files::git, options::DeployOptions};
-use fleet::{
+use multi_host::{
     messages::Opening,
     plan::UpOptions,
     project::{Checkout, References, Settings},

@@ -3,12 +3,12 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use compose::{options::StageKind, rules::Action};
-use fleet::{
+use multi_host::{
     plan::{Host, RunStep, UpOptions, inputs::InputCopy, moves::size},
     run::up::RunPlan,
 };
-use host::text::counted;
 use problem::Problem;
+use sys::text::counted;
 
 use crate::terminal::{finding, table::Table, text::printable_message};
 

@@ -2,7 +2,7 @@
 
 use std::{process, thread};
 
-use fleet::run::interruption::Interruption;
+use multi_host::run::interruption::Interruption;
 use tokio::{runtime, signal::ctrl_c};
 
 use crate::terminal::output::tell;

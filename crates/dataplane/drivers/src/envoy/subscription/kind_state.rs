@@ -8,7 +8,7 @@ use std::{
 
 use super::{Protocol, Rejection, Request, WAIT_MAX, shortened};
 use crate::envoy::resources::{Kind, Resource, Resources};
-use host::backoff::Backoff;
+use sys::backoff::Backoff;
 
 /// Backoff before a rejected resource is sent again, because the reason may be gone, such as a port in
 /// use. It doubles from the first value up to the maximum.

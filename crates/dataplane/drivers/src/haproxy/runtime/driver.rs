@@ -37,8 +37,8 @@ use crate::haproxy::{
     socket::AdminSession,
     without_itself,
 };
-use host::backoff::Backoff;
-use host::lock;
+use sys::backoff::Backoff;
+use sys::lock;
 
 /// Time for which the socket of a running HAProxy may have no listener.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(1);
@@ -282,7 +282,7 @@ impl RuntimeMode {
         let limits = ProcessLimits::of(haproxy.process.master());
         let decide =
             move || Layout::decide(settings, old.as_ref(), &needed, &reserved, &needs, limits);
-        let decided = host::task::spawn_blocking(decide).await;
+        let decided = sys::task::spawn_blocking(decide).await;
         let mut layout = decided.map_err(|error| HaproxyError::Late(error.to_string()))??;
         layout.is_silent = !haproxy.has_syslog;
         Ok(layout)

@@ -177,7 +177,7 @@ impl Layout {
         let mut layout = self.clone();
         layout.is_silent = false;
         let text = serde_json::to_string(&layout).unwrap_or_default();
-        format!("{DESCRIPTION_PREFIX}{:016x}", host::fnv1a(text.bytes()))
+        format!("{DESCRIPTION_PREFIX}{:016x}", sys::fnv1a(text.bytes()))
     }
 }
 

@@ -11,7 +11,7 @@ use catalog::Protocol;
 use routes::View;
 use tokio::sync::{Notify, watch};
 
-use host::lock;
+use sys::lock;
 
 /// Ports at which HAProxy listens. Clones share them.
 #[derive(Debug, Clone, Default)]

@@ -17,8 +17,8 @@ use std::{
 };
 
 use catalog::ProxyMode;
-use host::log::repeated_failure::RepeatedFailure;
 use routes::{Destination, Endpoint, Route};
+use sys::log::repeated_failure::RepeatedFailure;
 use tokio::sync::watch;
 
 use self::observed_protocol::ObservedProtocol;

@@ -98,7 +98,7 @@ impl StandIns {
             return;
         };
         self.entrance = match stand_in::listen(directory) {
-            Ok(listener) => Entrance::Open(AbortOnDropHandle::new(host::task::spawn(
+            Ok(listener) => Entrance::Open(AbortOnDropHandle::new(sys::task::spawn(
                 self.sessions.clone().accept(listener),
             ))),
             Err(error) => Entrance::Failed(format!("{}: {error}", directory.display())),
@@ -146,7 +146,7 @@ impl Sessions {
                         stop,
                         tasks,
                     } = self.clone();
-                    host::task::spawn_tracked(
+                    sys::task::spawn_tracked(
                         &tasks,
                         session::serve(StandInChannel(stream), services, shared, stop),
                     );

@@ -63,7 +63,7 @@ impl ScrapeServer {
             };
             let permit = wait_for_turn(address, &server.shared).await;
             let own = server.clone();
-            host::task::spawn_tracked(&server.shared.connections, async move {
+            sys::task::spawn_tracked(&server.shared.connections, async move {
                 let served = tokio::select! {
                     served = timeout(SCRAPE_TIME_MAX, own.serve(&client)) => matches!(served, Ok(Ok(()))),
                     () = own.shared.cut_off.cancelled() => false,

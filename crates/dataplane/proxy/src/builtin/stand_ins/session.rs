@@ -12,7 +12,6 @@ use std::{
 };
 
 use catalog::{Protocol, ProxyMode};
-use host::task::until;
 use net::linux::{
     stand_in::{
         Message, PORTS_MAX, StandInChannel, UNWANTED, VERSION, answer_connects, ignore_connects,
@@ -20,6 +19,7 @@ use net::linux::{
     unix_socket::is_trusted,
 };
 use routes::{Availability, NamedService, NamedServices, PortKey, scrape_port};
+use sys::task::until;
 use tokio::time::{Instant, timeout};
 use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
@@ -121,14 +121,14 @@ pub(super) async fn serve(
     if outcome.is_none() {
         // The last replies of UDP sessions still need their sockets.
         let ports = session.ports;
-        host::task::spawn(async move {
+        sys::task::spawn(async move {
             tokio::time::sleep(IDLE_TIMEOUT_SINGLE).await;
             drop(ports);
         });
         if session.can_close {
             // Open connections stay with this proxy, so it still has to learn of the stand-in's end.
             let (channel, tether) = (session.channel, session.tether);
-            host::task::spawn(async move {
+            sys::task::spawn(async move {
                 channel.finish().await;
                 tether.cut_after(Duration::ZERO).await;
             });
@@ -340,7 +340,7 @@ impl StandInSession {
                     targets_rx: self.service.scrapes_rx.clone(),
                     shared: self.shared.clone(),
                 };
-                let task = host::task::spawn(server.run(listener));
+                let task = sys::task::spawn(server.run(listener));
                 self.scrape_server = Some(AbortOnDropHandle::new(task));
             }
             (Message::Socket, Some(socket)) => {

@@ -10,9 +10,9 @@ use std::{
     time::{Duration, Instant},
 };
 
-use host::process::descriptors::is_shortage;
 use net::{namespace::tcp_socket, residence};
 use routes::Destination;
+use sys::process::descriptors::is_shortage;
 use tokio::{
     net::{TcpSocket, TcpStream},
     sync::OwnedSemaphorePermit,

@@ -17,7 +17,7 @@ use super::{
     *,
 };
 use crate::{builtin::plane::SHARE_IN_AGENT, test_data};
-use host::process::descriptors;
+use sys::process::descriptors;
 
 /// A proxy that accepts tunnels.
 struct Host {

@@ -81,7 +81,7 @@ impl Paths {
             }
         }
         let doubted = Vec::from_iter(channels.iter().map(Arc::downgrade));
-        host::task::spawn(async move {
+        sys::task::spawn(async move {
             tokio::time::sleep(2 * DOUBT_TIMEOUT).await;
             // These have worked, and may be idle for hours.
             for channel in doubted.iter().filter_map(Weak::upgrade) {

@@ -16,8 +16,8 @@ use std::{
 };
 
 use catalog::{Fingerprint, TunnelKey, TunnelTrust};
-use host::backoff::Backoff;
 use net::host_key::Pass;
+use sys::backoff::Backoff;
 use tokio::time::{sleep_until, timeout};
 
 use super::{
@@ -195,7 +195,7 @@ impl Tunnels {
             }
         }
         for (address, doubtful) in to_call {
-            host::task::spawn(self.clone().renew_trust(address, doubtful));
+            sys::task::spawn(self.clone().renew_trust(address, doubtful));
         }
     }
 

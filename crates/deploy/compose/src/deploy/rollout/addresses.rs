@@ -10,8 +10,8 @@ use std::{
 };
 
 use futures_util::future::join_all;
-use host::text::some_of;
 use problem::Error;
+use sys::text::some_of;
 
 use super::task::Task;
 use crate::{

@@ -8,8 +8,8 @@ use std::{collections::BTreeSet, net::IpAddr};
 
 use catalog::Protocol;
 use discovery::docker::project::PORTS_MAX;
-use host::text::some_of;
 use problem::Error;
+use sys::text::some_of;
 
 use super::task::Task;
 use crate::{

@@ -2,11 +2,11 @@
 
 use std::time::Duration;
 
+use api_types::deploys::ExitVerdict;
 use discovery::{describe_exit, describe_run};
 use docker::{ContainerState, HealthState};
-use documents::deploys::ExitVerdict;
-use host::text::{counted, values::print_duration};
 use problem::{Error, Exit, Problem};
+use sys::text::{counted, values::print_duration};
 use tokio::time::{Instant, timeout};
 
 use super::task::{POLL_INTERVAL, Task};

@@ -2,7 +2,7 @@
 //!
 //! They share the calls of a working version, so they get the checks of a replacement. Their rollback only removes them.
 
-use documents::Instance;
+use api_types::Instance;
 use problem::Error;
 
 use super::task::Task;

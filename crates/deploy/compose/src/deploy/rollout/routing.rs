@@ -2,10 +2,10 @@
 
 use std::time::Duration;
 
-use documents::{Instance, TurnOutcome, WaitOutcome};
+use api_types::{Instance, TurnOutcome, WaitOutcome};
 use futures_util::future::join_all;
-use host::text::{counted, some_of, values::print_duration};
 use problem::{Error, Exit, Problem};
+use sys::text::{counted, some_of, values::print_duration};
 use tokio::{
     sync::Notify,
     time::{Instant, timeout},

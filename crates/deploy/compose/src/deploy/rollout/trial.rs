@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use documents::deploys::{CallCount, ServiceStatus};
+use api_types::deploys::{CallCount, ServiceStatus};
 use problem::Error;
 use tokio::time::Instant;
 

@@ -1,6 +1,6 @@
 //! The agent's record of this deploy, and the checks of the services that have already passed.
 
-use documents::{
+use api_types::{
     Behaviour,
     deploys::{Baseline, DeployEvent},
 };

@@ -2,9 +2,9 @@
 
 use std::time::Duration;
 
+use api_types::{Home, Homes};
 use catalog::{HomeReason, Timestamp};
 use discovery::docker::{choice::DataService, inventory::Inventory};
-use documents::{Home, Homes};
 
 use super::*;
 use crate::{

@@ -10,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-use catalog::Timestamp;
-use docker::{ContainerState, LastRun};
-use documents::{
+use api_types::{
     Commanded, DeployProgress, DifferenceKind, Instance, Turn, TurnOutcome, WaitOutcome, Waited,
     deploys::{DeployEvent, Difference, ServiceStatus},
 };
+use catalog::Timestamp;
+use docker::{ContainerState, LastRun};
 use problem::Error;
 use serde_json::json;
 use tokio::{sync::Notify, task::yield_now, time::Instant};

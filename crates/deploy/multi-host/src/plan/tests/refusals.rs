@@ -1,4 +1,4 @@
-//! The texts of the refusals of `sidecar up`, in `tests/refusals/fleet.txt`.
+//! The texts of the refusals of `sidecar up`, in `tests/refusals/multi-host.txt`.
 
 #[path = "../../../../../../tests/refusals/page.rs"]
 mod page;

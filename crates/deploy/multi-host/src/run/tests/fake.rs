@@ -6,15 +6,15 @@ use std::{
     sync::{Arc, Mutex},
 };
 
+use api_types::deploys::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
 use catalog::Timestamp;
 use compose::{
     options::{Stage, StageKind},
     rules::{Action, Data},
 };
 use discovery::docker::deployed::{DeployedContainer, RunState};
-use documents::deploys::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
-use host::lock;
 use problem::Error;
+use sys::lock;
 
 use crate::{
     messages::{
@@ -456,7 +456,7 @@ impl Connection for FakeConnection {
         match frame {
             _ if host.session.is_closed => return Err(io::ErrorKind::BrokenPipe.into()),
             Frame::Message(text) => {
-                answers.extend(world.handle(self.index, host::json::decode(text)?));
+                answers.extend(world.handle(self.index, sys::json::decode(text)?));
             }
             Frame::Chunk(bytes) if host.session.is_receiving => {
                 host.volume.extend(bytes);

@@ -516,7 +516,7 @@ fn any_clock_errors() -> impl Strategy<Value = [i64; 3]> {
 }
 
 proptest! {
-    #![proptest_config(ProptestConfig::with_cases(host::test_effort::sample_or_full(16, 256)))]
+    #![proptest_config(ProptestConfig::with_cases(sys::test_effort::sample_or_full(16, 256)))]
 
     #[test]
     fn owner_keeps_its_port_in_every_order_of_events(

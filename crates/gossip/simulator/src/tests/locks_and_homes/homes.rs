@@ -1,16 +1,16 @@
 //! The effects of the state machines of homes, and the operators who move a home.
 
 use catalog::{HomeReason, Homes};
-use cluster::{
+use cluster_state::{
     data_homes::{
         Action, Agreement, Decision, Exchange, Observation, PeerQuestion, Table,
         homes_file::{self, StoredHomes},
     },
     peer_query::Question as _,
 };
-use host::files::state_file::StateDirectory;
 use memberlist::{Member, sim::HostId};
 use rand::RngExt as _;
+use sys::files::state_file::StateDirectory;
 
 use super::{DATABASE, FILES, STEP, World};
 use crate::formation::name;

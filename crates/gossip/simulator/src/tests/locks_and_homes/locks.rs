@@ -5,7 +5,7 @@ use std::{
     time::{Duration, Instant},
 };
 
-use cluster::{
+use cluster_state::{
     locks::{
         LockAnswer, LockQuestion, Observation, Outcome, Request, Table,
         granting::{self, Granting},
@@ -158,7 +158,7 @@ impl World {
         while let Some(action) = self.granting(id).poll() {
             match action {
                 granting::Action::Store => {
-                    self.locks[id].file = host::json::encode(self.granting(id).table());
+                    self.locks[id].file = sys::json::encode(self.granting(id).table());
                 }
                 granting::Action::Probe(host, address) => {
                     self.count("probes");
@@ -343,7 +343,7 @@ impl World {
     }
 
     pub(super) fn locks_are_free(&self) -> bool {
-        let no_locks = host::json::encode(&Table::default());
+        let no_locks = sys::json::encode(&Table::default());
         self.locks.iter().all(|own| {
             let is_idle = own.runs.iter().all(|run| matches!(run.stage, Stage::Idle));
             is_idle && (own.file.is_empty() || own.file == no_locks)

@@ -1,7 +1,7 @@
 //! Misspelt labels and the labels that they resemble. Pure.
 
 use super::SERVICE_PORT;
-use host::text::suggest::{self, CHARS_MAX, is_typo};
+use sys::text::suggest::{self, CHARS_MAX, is_typo};
 
 /// The label that `label` is a misspelling of; `None` for a known label and for those of other
 /// programs. `ports` are the container ports that a `ServicePort_` label may name.

@@ -117,6 +117,6 @@ async fn find_groups(ids: BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
     if ids.is_empty() {
         return BTreeMap::new();
     }
-    let search = host::task::spawn_blocking(move || control_groups::find(&ids));
+    let search = sys::task::spawn_blocking(move || control_groups::find(&ids));
     search.await.unwrap_or_default()
 }

@@ -34,11 +34,11 @@ use super::{
     DockerWatcher, problems,
 };
 use crate::{Edit, Remark};
-use host::task::until;
 use net::{
     interfaces::{bridge_port, interfaces, source_towards},
     residence::has_ended,
 };
+use sys::task::until;
 
 /// Drivers of networks that are isolated from their host, which are also the kinds of their interfaces.
 const DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];

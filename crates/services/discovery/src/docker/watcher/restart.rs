@@ -9,8 +9,8 @@ use std::{collections::BTreeMap, mem, time::Duration};
 
 use catalog::Residence;
 use docker::{EngineEndpoint, EngineError};
-use host::text::counted;
 use hyper::StatusCode;
+use sys::text::counted;
 use tokio::time::Instant;
 
 use super::{DockerWatcher, SessionEnd};

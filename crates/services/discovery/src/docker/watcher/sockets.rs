@@ -3,9 +3,9 @@
 use std::{collections::BTreeSet, time::Duration};
 
 use docker::Container;
-use host::text::at_most;
 use net::container_sockets::HOST_PROC;
 use problem::Problem;
+use sys::text::at_most;
 use tokio::time::Instant;
 
 use super::{
@@ -118,7 +118,7 @@ impl DockerWatcher {
         if services.is_empty() {
             return None;
         }
-        let remedy = match host::process::container::own_id() {
+        let remedy = match sys::process::container::own_id() {
             Some(_) => format!("start the agent's container with -v /proc:{HOST_PROC}:ro"),
             None => "run the agent where /proc shows the containers' processes and their cgroups"
                 .to_owned(),
@@ -146,7 +146,7 @@ impl DockerWatcher {
 /// Polls at least the first container.
 async fn poll(mut observations: Vec<Observation>) -> Vec<Observation> {
     let now = Instant::now();
-    let polled = host::task::spawn_blocking(move || {
+    let polled = sys::task::spawn_blocking(move || {
         let start = std::time::Instant::now();
         for observation in &mut observations {
             observation.poll(now);

@@ -19,7 +19,7 @@ use tokio::{
 
 use super::CopyError;
 use crate::{builtin::limits::client_capacity::pipes_max, lock};
-use host::process::descriptors;
+use sys::process::descriptors;
 
 /// Capacity of a pipe in bytes: four times Linux's default, so that a pair of calls moves more.
 const PIPE_BYTES: usize = 256 * 1024;

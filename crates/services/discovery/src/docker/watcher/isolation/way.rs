@@ -16,12 +16,12 @@ use catalog::Namespace;
 use ipnet::IpNet;
 use tokio::{task::JoinSet, time::timeout};
 
-use host::process::descriptors::is_shortage;
 use net::{
     half_open,
     interfaces::{interfaces, source_towards},
     namespace,
 };
+use sys::process::descriptors::is_shortage;
 
 /// Maximum number of a container's ports that are tested.
 const PORTS_MAX: usize = 16;

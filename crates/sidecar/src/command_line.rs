@@ -6,12 +6,12 @@ use clap::{
     CommandFactory as _, FromArgMatches as _, Parser, Subcommand,
     error::{ContextKind, ContextValue, ErrorKind},
 };
-use client::{commands, terminal::EXIT_CODES_HELP};
+use cli::{commands, terminal::EXIT_CODES_HELP};
 use config::{AgentFlags, row::Variable, variables};
 use haproxy_api::settings::HaproxyApiFlags;
-use host::text::suggest::Vocabulary;
 use keys::token::{self, JoinToken, TokenError};
 use problem::Exit;
+use sys::text::suggest::Vocabulary;
 
 const ABOUT: &str = "Service discovery for all Docker environments, without a central server.\n\
                      Without a command, it starts the agent. Settings: `sidecar help variables`.";
