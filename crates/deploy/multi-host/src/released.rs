@@ -2,9 +2,9 @@
 
 use std::{collections::HashSet, fs, process::Command};
 
-use api_types::deploys::ServiceStatus;
 use compose::files::{Directory, Event};
 use data_encoding::{BASE64URL_NOPAD, HEXLOWER};
+use deploy_state::ServiceStatus;
 use problem::Error;
 use serde_json::Value;
 use sys::{

@@ -4,12 +4,11 @@ use std::{sync::Arc, time::Duration};
 
 use discovery::docker::{
     EngineEndpoint,
-    inventory::{self, Inventory},
+    inventory::{self, Inventories, Inventory},
 };
 use memberlist::Handle;
 use net::resolver::Resolver;
 use routes::View;
-use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 use tokio::{sync::watch, time::timeout};
 
@@ -31,15 +30,6 @@ impl peer_query::Question for PeerQuestion {
     const TOPIC: Topic = Topic::Inventory;
     const TIMEOUT: Duration = ANSWER_TIMEOUT;
     type Answer = Option<Inventory>;
-}
-
-/// What the engines of a cluster have of one project.
-#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
-pub struct Inventories {
-    /// Those of the members that have answered.
-    pub hosts: Vec<Inventory>,
-    /// Hosts that are dead or silent, whose engine is, or whose agent is older than 0.6.0.
-    pub unanswered: Vec<String>,
 }
 
 /// Access to the engines of this host and of its peers.
@@ -108,24 +98,6 @@ impl InventoryReader {
         }
         let taking = Box::pin(inventory::take(&self.endpoint, &self.resolver, project));
         timeout(ANSWER_TIMEOUT, taking).await.ok()?.ok()
-    }
-}
-
-impl Inventories {
-    /// Returns the inventory of a host.
-    pub fn of(&self, host: &str) -> Option<&Inventory> {
-        self.hosts.iter().find(|inventory| inventory.host == host)
-    }
-
-    /// Keeps the hosts sorted, so that a repeated command names the same one.
-    fn add(&mut self, host: String, answer: Option<Inventory>) {
-        match answer {
-            Some(inventory) => {
-                let place = self.hosts.partition_point(|other| other.host < host);
-                self.hosts.insert(place, Inventory { host, ..inventory });
-            }
-            None => self.unanswered.push(host),
-        }
     }
 }
 

@@ -149,8 +149,6 @@ impl ReadinessGate {
     }
 }
 
-/// The pending part of a host or guest whose catalog may be stale.
-pub const CHANGES: &str = "changes from a member";
 /// The pending part of a host that its cluster has refused or expelled.
 pub const ADMISSION: &str = "admission to the cluster";
 
@@ -171,7 +169,7 @@ pub async fn publish(
             awaited.push("proxy");
         }
         if !*is_current_rx.borrow_and_update() {
-            awaited.push(CHANGES);
+            awaited.push(View::CHANGES);
         }
         if *is_excluded_rx.borrow_and_update() {
             awaited.push(ADMISSION);

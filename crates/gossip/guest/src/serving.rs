@@ -7,7 +7,6 @@ use std::{
 };
 
 use catalog::{Change, LocalHost, Snapshot, Timestamp, TunnelTrust};
-use cluster_state::readiness;
 use keys::guest_line::GuestLine;
 use memberlist::Member;
 use proxy::builtin::{ListenError, ListenState, PlaneStatus};
@@ -71,7 +70,7 @@ impl Outputs {
             views_tx: no_view(),
             plane_views_tx: no_view(),
             members_tx: watch::Sender::default(),
-            awaited_tx: watch::Sender::new(vec![readiness::CHANGES]),
+            awaited_tx: watch::Sender::new(vec![View::CHANGES]),
             changes: SharedJournal::new(Journal::new(changes_max)),
             intended_tx: watch::Sender::default(),
         }
@@ -202,9 +201,7 @@ impl Serving {
 
     /// Marks the state as possibly out of date.
     pub(crate) fn lose_member(&self) {
-        self.outputs
-            .awaited_tx
-            .send_replace(vec![readiness::CHANGES]);
+        self.outputs.awaited_tx.send_replace(vec![View::CHANGES]);
         self.outputs.intended_tx.send_modify(|intended| {
             if let Some((_, status)) = intended {
                 status.member = None;

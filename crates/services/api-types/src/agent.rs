@@ -2,9 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use cluster_state::readiness;
 use discovery::SourceStatus;
 use problem::Problem;
+use routes::View;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
@@ -29,7 +29,7 @@ pub struct AgentStatus {
 impl AgentStatus {
     /// Returns the warning for readers of the catalog, if no changes reach it.
     pub fn staleness(&self) -> Option<Problem> {
-        let is_stale = self.awaited.iter().any(|part| part == readiness::CHANGES);
+        let is_stale = self.awaited.iter().any(|part| part == View::CHANGES);
         is_stale.then(|| {
             Problem::warning("cluster", "this view of the cluster may be out of date")
                 .because("no cluster member responds")

@@ -3,12 +3,12 @@
 
 mod agent;
 mod commands;
-pub mod deploys;
+
 mod homes;
 mod instances;
 pub mod selection;
 mod words;
 
-pub use cluster_state::inventories::Inventories;
+pub use discovery::docker::inventory::Inventories;
 
 pub use self::{agent::*, commands::*, homes::*, instances::*, words::*};

@@ -32,6 +32,8 @@ pub struct View {
 impl View {
     /// The only pending part until the writer has published a view.
     pub const START: &'static str = "start";
+    /// The pending part of a host or guest whose catalog may be stale.
+    pub const CHANGES: &'static str = "changes from a member";
 
     /// Returns the initial state, without records.
     pub fn empty(hostname: &str, cluster_name: &str) -> Self {

@@ -2,10 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_types::{
-    DeployProgress, DifferenceKind,
-    deploys::{ContainerStatus, ServiceStatus},
-};
+use api_types::{DeployProgress, DifferenceKind};
+use deploy_state::{ContainerStatus, ServiceStatus};
 use problem::Problem;
 use sys::text::{abridged, some_of};
 

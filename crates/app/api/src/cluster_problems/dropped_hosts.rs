@@ -3,7 +3,7 @@
 //! `sidecar up` and `down` do not contact a host that is missing from `sidecar.yaml`, so only the other hosts of its last deploy can
 //! tell. The rule compares no clocks: if such a host has since completed a command without it, that command was the later one.
 
-use api_types::deploys::ServiceStatus;
+use deploy_state::ServiceStatus;
 
 use super::host_report::HostReport;
 
@@ -44,9 +44,9 @@ pub(super) fn current_statuses<'a>(
 
 #[cfg(test)]
 mod tests {
-    use api_types::deploys::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal};
     use catalog::Timestamp;
-    use discovery::docker::deployed::DeployedContainer;
+    use deploy_state::containers::DeployedContainer;
+    use deploy_state::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal};
 
     use super::{
         super::merge::{self, Answer},

@@ -1,6 +1,6 @@
 //! The answer of one agent to the question for its problems.
 
-use api_types::deploys::{ProjectHosts, ServiceStatus};
+use deploy_state::{ProjectHosts, ServiceStatus};
 use problem::Problem;
 use serde::{Deserialize, Serialize};
 

@@ -1,7 +1,7 @@
 //! The document of `/api/v2/problems`, from the answers of all hosts. Pure.
 
-use api_types::deploys::ServiceStatus;
 use catalog::Timestamp;
+use deploy_state::ServiceStatus;
 use problem::{Problem, Severity};
 use sys::text::at_most;
 

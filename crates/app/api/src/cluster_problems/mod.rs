@@ -8,10 +8,9 @@
 //! - `deploys`: this host's last deploy of each project
 //! - `exits`: the last exit of each deployed container
 
-mod deploys;
 mod differences;
 mod dropped_hosts;
-mod exits;
+
 mod host_report;
 mod left_hosts;
 mod merge;
@@ -23,11 +22,12 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use api_types::deploys::ServiceStatus;
 use cluster_state::{
     member_meta,
     peer_query::{self, Topic},
 };
+use deploy_state::{DEPLOY_TIMEOUT, Deploys, ENGINE_TIMEOUT, ServiceStatus};
+use docker::DockerClient;
 use futures_util::future::join_all;
 use memberlist::{Handle, JoinErrorKind};
 use problem::Problem;
@@ -39,11 +39,7 @@ use tokio::{
     time::Instant,
 };
 
-use self::{
-    deploys::{DEPLOY_TIMEOUT, Deploys, ENGINE_TIMEOUT},
-    host_report::HostReport,
-    merge::Answer,
-};
+use self::{host_report::HostReport, merge::Answer, releases::Release};
 use crate::{
     audience::Audience,
     explain::Engine,
@@ -91,9 +87,10 @@ impl ProblemReader {
         engine: Option<Engine>,
         directory: StateDirectory,
     ) -> Self {
+        let docker = engine.map(|engine| DockerClient::new(engine.endpoint, engine.resolver));
         Self {
             gossip,
-            deploys: Deploys::load(views_rx.clone(), engine, directory).await,
+            deploys: Deploys::load(views_rx.clone(), docker, directory).await,
             views_rx,
             latest: Mutex::default(),
         }
@@ -111,10 +108,13 @@ impl ProblemReader {
         };
         let (images, statuses) =
             tokio::join!(images, self.deploys.compare(project, ENGINE_TIMEOUT));
-        let releases = match images.zip(statuses.as_ref()) {
-            Some((images, statuses)) => Some(self.deploys.releases(images, statuses).await),
-            None => None,
-        };
+        let records = self.deploys.records().await;
+        let releases = images.zip(statuses.as_ref()).map(|(images, statuses)| {
+            images
+                .into_iter()
+                .map(|image| Release::new(image, &records, statuses))
+                .collect()
+        });
         let mut statuses = statuses.unwrap_or_default();
         statuses.sort_by_key(|status| status.difference.is_none() && status.warning.is_none());
         statuses.truncate(STATUSES_MAX);

@@ -2,8 +2,8 @@
 //!
 //! Two builds of the same source have different IDs, so only their revisions can show that they differ.
 
-use api_types::deploys::ProjectRevision;
 use catalog::Timestamp;
+use deploy_state::{DeployRecord, ProjectRevision, ServiceStatus};
 use discovery::docker::images::ServiceImage;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
@@ -28,6 +28,31 @@ pub(super) struct Release {
 pub(super) type OnHost<'a> = (&'a str, &'a Release);
 
 impl Release {
+    /// Adds the revision and the time of its deploy to a running image.
+    pub(super) fn new(
+        image: ServiceImage,
+        records: &[DeployRecord],
+        statuses: &[ServiceStatus],
+    ) -> Self {
+        let record = records
+            .iter()
+            .find(|record| record.project == image.project);
+        let status = statuses
+            .iter()
+            .find(|status| status.qualified == image.service);
+        let revision = match status.and_then(|status| status.running().next()) {
+            Some(container) => container.revision.clone(),
+            None => record
+                .map(|record| record.revision_of_image(&image.id))
+                .unwrap_or_default(),
+        };
+        Self {
+            image,
+            revision,
+            deployed: record.map(|record| record.at),
+        }
+    }
+
     fn differs_from(&self, other: &Self) -> bool {
         let (own_image, other_image) = (&self.image, &other.image);
         let is_same_image = own_image.id == other_image.id

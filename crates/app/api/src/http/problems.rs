@@ -1,7 +1,7 @@
 //! `/api/v2/problems`, and the requests by which a deploy records its progress and checks its result.
 
-use api_types::deploys::{DeployEvent, DeployGoal, DeployStatus, ProjectRevision};
 use axum::http::{StatusCode, request::Parts};
+use deploy_state::{DeployEvent, DeployGoal, DeployStatus, ProjectRevision};
 use traffic::Question;
 
 use super::{

@@ -1,6 +1,6 @@
 //! The metric of services that differ from this host's last deploy.
 
-use api_types::deploys::ServiceStatus;
+use deploy_state::ServiceStatus;
 
 use super::{MetricsText, label};
 

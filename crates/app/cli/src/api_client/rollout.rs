@@ -2,13 +2,10 @@
 
 use std::{collections::BTreeSet, time::Duration};
 
-use api::schema::{
-    Commanded, DeployNoted, Hold, Instance, Turn, Waited,
-    deploys::{DeployEvent, DeployStatus, ServiceStatus},
-    encode,
-};
+use api::schema::{Commanded, DeployNoted, Hold, Instance, Turn, Waited, encode};
 use catalog::Status;
 use compose::deploy::effects::{self, Calls, Check};
+use deploy_state::{DeployEvent, DeployStatus, ServiceStatus};
 use net::percent_encoded;
 use problem::Error;
 

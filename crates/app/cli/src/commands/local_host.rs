@@ -6,13 +6,13 @@ use std::time::Duration;
 
 use api::schema::{
     EngineIdentity, HomeChange, Homes, HostState, Instance, Inventories, StandInDirectory, Waited,
-    deploys::{DeployEvent, DeployGoal, ServiceStatus},
 };
 use catalog::{HomeReason, Status};
 use cluster_state::data_homes::older_agents_problem;
 use compose::{
     console::Console, deploy::effects::is_away, plan::ClusterFacts, preparation::Cluster,
 };
+use deploy_state::{DeployEvent, DeployGoal, ServiceStatus};
 use discovery::SourceName;
 use docker::EngineKind;
 use history::Incident;

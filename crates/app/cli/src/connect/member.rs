@@ -10,10 +10,10 @@ use std::{
 
 use api::schema::{Plane, Routes, ServiceState, ServiceSummary};
 use catalog::Protocol;
-use cluster_state::readiness;
 use guest::{MemberPort, MemberService, Outputs, PortForward};
 use problem::{Error, Exit, Problem};
 use routes::PortKey;
+use routes::View;
 
 use crate::api_client::{
     address::{Connection, reachable},
@@ -82,8 +82,7 @@ impl Member {
         let overview = self.agent.overview().await?;
         // An agent that has just started has no routes yet, while its proxy serves the earlier ones.
         let mut awaited = overview.status.awaited.iter();
-        if let Some(part) =
-            awaited.find(|part| !["proxy", readiness::CHANGES].contains(&part.as_str()))
+        if let Some(part) = awaited.find(|part| !["proxy", View::CHANGES].contains(&part.as_str()))
         {
             let problem = Problem::failed("agent", "the agent of this host is not ready");
             let problem = problem

@@ -8,10 +8,8 @@ use std::{
     time::Duration,
 };
 
-use api_types::{
-    Commanded, Instance, Turn, Waited,
-    deploys::{DeployEvent, ServiceStatus},
-};
+use api_types::{Commanded, Instance, Turn, Waited};
+use deploy_state::{DeployEvent, ServiceStatus};
 use docker::LastRun;
 use problem::{Code, Error, Exit};
 

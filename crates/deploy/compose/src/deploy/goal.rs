@@ -1,6 +1,6 @@
 //! What this host should run once the steps are done. Pure.
 
-use api_types::deploys::{DeployGoal, ServiceGoal};
+use deploy_state::{DeployGoal, ServiceGoal};
 
 use super::{
     changes::Changes,

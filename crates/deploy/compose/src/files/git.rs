@@ -7,7 +7,7 @@ use std::{
     process::Command,
 };
 
-use api_types::deploys::DIRTY;
+use deploy_state::DIRTY;
 use sys::programs::program_output::run_blocking;
 
 const SUBMODULE_MODE: &str = " 160000 ";

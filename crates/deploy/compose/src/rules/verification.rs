@@ -9,10 +9,8 @@ use std::{
     time::Duration,
 };
 
-use api_types::{
-    DeployProgress, DifferenceKind,
-    deploys::{CallCount, Difference, ServiceStatus},
-};
+use api_types::{DeployProgress, DifferenceKind};
+use deploy_state::{CallCount, Difference, ServiceStatus};
 use problem::{Error, Exit, Problem};
 use sys::text::some_of;
 
@@ -276,7 +274,8 @@ pub fn add_other_failures<'a>(
 
 #[cfg(test)]
 mod tests {
-    use api_types::{Behaviour, deploys::Baseline};
+    use api_types::Behaviour;
+    use deploy_state::Baseline;
 
     use super::*;
 

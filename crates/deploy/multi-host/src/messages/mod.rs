@@ -10,12 +10,12 @@ use std::{
     path::PathBuf,
 };
 
-use api_types::deploys::ProjectRevision;
 use compose::{
     files::{Conflict, Manifest, Mount, history::PastDeploy},
     output::StopFirst,
     rules::{Action, Data, FailedCheck, teardown::Declarations},
 };
+use deploy_state::ProjectRevision;
 use docker::is_anonymous_volume;
 use problem::Problem;
 use serde::{Deserialize, Serialize};
@@ -117,7 +117,7 @@ pub enum Request {
         revision: ProjectRevision,
         hosts: Vec<String>,
     },
-    /// Answers with a [`ServiceStatus`](api_types::deploys::ServiceStatus) for each service.
+    /// Answers with a [`ServiceStatus`](deploy_state::ServiceStatus) for each service.
     Compare,
     /// Answers with the end of the log of the container with this ID, without secrets.
     LastLines(String),

@@ -4,8 +4,9 @@
 
 use std::collections::BTreeSet;
 
-use api_types::{DeployProgress, deploys::ServiceStatus};
+use api_types::DeployProgress;
 use compose::options::{Stage, StageKind};
+use deploy_state::ServiceStatus;
 
 use super::schedule::RunStep;
 

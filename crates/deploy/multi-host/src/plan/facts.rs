@@ -1,10 +1,10 @@
 //! The input of the planner.
 
-use api_types::deploys::ServiceStatus;
 use compose::{
     options::{DeployOptions, Stage},
     rules::{Action, Advice, Data},
 };
+use deploy_state::ServiceStatus;
 use problem::Problem;
 
 use crate::messages::{

@@ -5,11 +5,11 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use api_types::deploys::DIRTY;
 use compose::{
     files::{Environment, history::PastDeploy},
     rules::Data,
 };
+use deploy_state::DIRTY;
 use problem::{Problem, shell_word};
 use sys::text::some_of;
 

@@ -9,7 +9,7 @@ use std::{
     time::Duration,
 };
 
-use discovery::docker::deployed::RunState;
+use deploy_state::containers::RunState;
 use problem::Error;
 use proptest::{
     prelude::*,

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use api_types::deploys::ProjectRevision;
 use compose::{
     options::{Stage, StageKind},
     output::StopFirst,
     rules::verification::Scope,
 };
+use deploy_state::ProjectRevision;
 use problem::{Code, Error, Exit, Problem};
 
 use super::{

@@ -4,10 +4,10 @@
 
 use std::{thread, time::Instant};
 
-use api_types::deploys::{ProjectRevision, ServiceStatus};
 use compose::rules::verification::{
     self, FailedContainer, Scope, Verification, add_other_failures,
 };
+use deploy_state::{ProjectRevision, ServiceStatus};
 use problem::Error;
 use serde::de::DeserializeOwned;
 

@@ -8,7 +8,6 @@ use std::{
     process::{Child, Command, Stdio},
 };
 
-use api_types::deploys::{DeployEvent, DeployGoal, ProjectRevision};
 use compose::{
     deploy::{lock, logs},
     files::{
@@ -19,6 +18,7 @@ use compose::{
     options::StageKind,
     programs::Answers,
 };
+use deploy_state::{DeployEvent, DeployGoal, ProjectRevision};
 use problem::Error;
 use serde::{Deserialize, Serialize};
 

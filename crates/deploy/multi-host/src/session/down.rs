@@ -5,7 +5,6 @@ use std::{
     path::{Path, PathBuf},
 };
 
-use api_types::deploys::DeployEvent;
 use compose::{
     deploy::snapshots,
     engine::{Store, list_volumes},
@@ -15,6 +14,7 @@ use compose::{
     project::{Project, contents::is_empty_bind},
     rules::teardown::{Declaration, Declarations, VolumeName},
 };
+use deploy_state::DeployEvent;
 use discovery::docker::compose::PROJECT;
 use docker::DockerClient;
 use problem::{Error, Problem};

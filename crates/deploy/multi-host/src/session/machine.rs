@@ -2,11 +2,9 @@
 
 use std::time::Duration;
 
-use api_types::{
-    Homes, Instance, Waited,
-    deploys::{DeployEvent, DeployGoal, ServiceStatus},
-};
+use api_types::{Homes, Instance, Waited};
 use compose::{console::Console, engine, preparation::Cluster, project::LocalContainer};
+use deploy_state::{DeployEvent, DeployGoal, ServiceStatus};
 use docker::DockerClient;
 use problem::Error;
 

@@ -33,8 +33,8 @@ use std::{
     thread,
 };
 
-use api_types::deploys::ServiceStatus;
 use compose::{console::Console, deploy::lock, files::privileged::as_root};
+use deploy_state::ServiceStatus;
 use problem::{Error, Exit};
 use serde::Serialize;
 

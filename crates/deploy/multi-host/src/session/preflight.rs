@@ -2,7 +2,6 @@
 
 use std::{collections::BTreeSet, fs, io, path::Path};
 
-use api_types::deploys::DeployGoal;
 use compose::{
     console::Console,
     data::{doubts::doubts, homes::accept_copies},
@@ -15,6 +14,7 @@ use compose::{
     preparation::{Cluster, Facts, Source},
     programs::Answers,
 };
+use deploy_state::DeployGoal;
 use problem::{Error, Exit};
 use serde::{Deserialize, Serialize};
 

@@ -28,7 +28,7 @@ const PROJECT_CHARS_MAX: usize = 64;
 pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 
 /// Whether it runs a single command. It has all labels of its service, but is not meant to serve.
-pub(super) fn is_one_off(container: &Container) -> bool {
+pub fn is_one_off(container: &Container) -> bool {
     let value = container.label(ONE_OFF);
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }

@@ -16,6 +16,33 @@ use crate::parse_switch;
 /// Maximum number of containers, and of volumes.
 const ENTRIES_MAX: usize = 256;
 
+/// What the engines of a cluster have of one project.
+#[derive(Debug, Clone, Default, Serialize, Deserialize, JsonSchema)]
+pub struct Inventories {
+    /// Those of the members that have answered.
+    pub hosts: Vec<Inventory>,
+    /// Hosts that are dead or silent, whose engine is, or whose agent is older than 0.6.0.
+    pub unanswered: Vec<String>,
+}
+
+impl Inventories {
+    /// Returns the inventory of a host.
+    pub fn of(&self, host: &str) -> Option<&Inventory> {
+        self.hosts.iter().find(|inventory| inventory.host == host)
+    }
+
+    /// Adds a host's response. The hosts stay sorted, so that a repeated command names the same one.
+    pub fn add(&mut self, host: String, answer: Option<Inventory>) {
+        match answer {
+            Some(inventory) => {
+                let place = self.hosts.partition_point(|other| other.host < host);
+                self.hosts.insert(place, Inventory { host, ..inventory });
+            }
+            None => self.unanswered.push(host),
+        }
+    }
+}
+
 /// The traces of a project's data on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize, JsonSchema)]
 #[serde(default)]

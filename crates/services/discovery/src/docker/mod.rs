@@ -23,7 +23,7 @@ mod clients;
 pub mod compose;
 mod control_groups;
 mod correction;
-pub mod deployed;
+
 mod diagnose;
 pub mod images;
 pub mod inventory;
@@ -37,7 +37,7 @@ mod published;
 mod run_line;
 mod shared_network;
 pub mod stand_in_callers;
-mod stop;
+pub mod stop;
 mod summary;
 mod watcher;
 

@@ -9,9 +9,9 @@ use std::time::Duration;
 use docker::Inspected;
 
 /// Exit code of a program that was killed by SIGKILL, as the kernel does for lack of memory.
-pub(super) const KILLED: i64 = 137;
+pub const KILLED: i64 = 137;
 /// Exit codes of programs that were killed by SIGINT, SIGKILL or SIGTERM.
-pub(super) const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
+pub const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
 /// The engine's default grace period, for a container without one of its own.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum grace period to wait for. `docker stop` may have been given another one than the

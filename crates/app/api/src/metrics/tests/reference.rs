@@ -3,7 +3,7 @@
 
 use std::{collections::BTreeSet, fmt::Write as _, fs};
 
-use api_types::deploys::{Difference, ServiceStatus};
+use deploy_state::{Difference, ServiceStatus};
 use drivers::{
     haproxy::HaproxyStatus,
     kernel::{KernelEndpoint, KernelPort, KernelStatus},

@@ -6,7 +6,6 @@
 mod options;
 pub(super) mod report;
 
-use api::schema::deploys::DeployEvent;
 use clap::Args;
 use compose::{
     engine::{Store, image},
@@ -17,6 +16,7 @@ use compose::{
     preparation::{self, Facts, Source},
     programs::Selection,
 };
+use deploy_state::DeployEvent;
 use multi_host::session::machine::Member as _;
 use problem::{Error, Exit, Problem};
 use sys::text::some_of;

@@ -5,7 +5,6 @@ use std::{
     os::unix::net::UnixDatagram,
 };
 
-use api::schema::deploys::{DeployGoal, ProjectRevision};
 use compose::{
     deploy::{
         Changes, DockerEngine, Release, Rollout, Step,
@@ -21,6 +20,7 @@ use compose::{
     output::StopFirst,
     preparation::{Facts, Source},
 };
+use deploy_state::{DeployGoal, ProjectRevision};
 use multi_host::session::machine::Member as _;
 use problem::{Error, Exit};
 use sys::text::some_of;

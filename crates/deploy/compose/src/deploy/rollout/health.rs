@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api_types::deploys::ExitVerdict;
+use deploy_state::ExitVerdict;
 use discovery::{describe_exit, describe_run};
 use docker::{ContainerState, HealthState};
 use problem::{Error, Exit, Problem};

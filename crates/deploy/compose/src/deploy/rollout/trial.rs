@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use api_types::deploys::{CallCount, ServiceStatus};
+use deploy_state::{CallCount, ServiceStatus};
 use problem::Error;
 use tokio::time::Instant;
 

@@ -1,9 +1,7 @@
 //! The agent's record of this deploy, and the checks of the services that have already passed.
 
-use api_types::{
-    Behaviour,
-    deploys::{Baseline, DeployEvent},
-};
+use api_types::Behaviour;
+use deploy_state::{Baseline, DeployEvent};
 use problem::Error;
 use tokio::time::Instant;
 

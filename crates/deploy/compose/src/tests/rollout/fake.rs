@@ -12,9 +12,9 @@ use std::{
 
 use api_types::{
     Commanded, DeployProgress, DifferenceKind, Instance, Turn, TurnOutcome, WaitOutcome, Waited,
-    deploys::{DeployEvent, Difference, ServiceStatus},
 };
 use catalog::Timestamp;
+use deploy_state::{DeployEvent, Difference, ServiceStatus};
 use docker::{ContainerState, LastRun};
 use problem::Error;
 use serde_json::json;

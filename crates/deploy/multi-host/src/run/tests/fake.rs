@@ -6,13 +6,13 @@ use std::{
     sync::{Arc, Mutex},
 };
 
-use api_types::deploys::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
 use catalog::Timestamp;
 use compose::{
     options::{Stage, StageKind},
     rules::{Action, Data},
 };
-use discovery::docker::deployed::{DeployedContainer, RunState};
+use deploy_state::containers::{DeployedContainer, RunState};
+use deploy_state::{DeployEvent, DeployGoal, DeployRecord, ServiceGoal, ServiceStatus};
 use problem::Error;
 use sys::lock;
 

@@ -1,6 +1,6 @@
 //! The table of all paths of the API.
 
-use api_types::deploys::{DeployEvent, DeployStatus};
+use deploy_state::{DeployEvent, DeployStatus};
 use schemars::SchemaGenerator;
 use serde_json::json;
 

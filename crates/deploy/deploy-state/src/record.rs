@@ -2,15 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use crate::containers::{DeployedContainer, RunState};
 use catalog::{Status, Timestamp};
-use discovery::docker::deployed::{DeployedContainer, RunState};
 use serde::{Deserialize, Serialize};
 
 use super::{
     baseline::Baseline,
     types::{DeployEvent, DeployGoal, ProjectHosts, ProjectRevision, ServiceGoal},
 };
-use crate::words::{Behaviour, DeployProgress};
+use api_types::{Behaviour, DeployProgress};
 
 /// An entry of `deploys.json`. Version 0.6.0 has the first four keys, which describe the last deploy that finished.
 #[derive(Debug, Clone, Serialize, Deserialize)]

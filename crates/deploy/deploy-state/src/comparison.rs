@@ -1,17 +1,15 @@
 //! The comparison of what should run with what runs.
 
 use catalog::Status;
-use discovery::{
-    describe_exit, describe_run,
-    docker::deployed::{DeployedContainer, Restart, RunState},
-};
+use discovery::{describe_exit, describe_run};
 
 use super::{
     baseline::{ExitVerdict, is_looping},
+    containers::{DeployedContainer, Restart, RunState},
     record::{DeployRecord, DesiredService, of_service},
     types::{CallCount, ContainerStatus, Difference, ServiceStatus},
 };
-use crate::words::{DeployProgress, DifferenceKind};
+use api_types::{DeployProgress, DifferenceKind};
 
 impl DeployRecord {
     /// Compares the record with the project's containers. The caller adds the numbers of calls.

@@ -5,12 +5,12 @@
 
 use std::time::Duration;
 
-use discovery::docker::deployed::{DeployedContainer, RunState};
+use crate::containers::{DeployedContainer, RunState};
 use docker::LastRun;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-use crate::words::Behaviour;
+use api_types::Behaviour;
 
 /// A container that ran for longer than this before a restart had finished booting.
 const BOOT_TIME_MAX: Duration = Duration::from_secs(40);

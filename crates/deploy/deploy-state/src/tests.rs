@@ -1,11 +1,11 @@
 use std::time::Duration;
 
+use crate::containers::{DeployedContainer, Restart, RunState};
 use catalog::{Status, Timestamp};
-use discovery::docker::deployed::{DeployedContainer, Restart, RunState};
 use docker::LastRun;
 
 use super::*;
-use crate::Behaviour;
+use api_types::Behaviour;
 
 fn container(id: &str, state: RunState) -> DeployedContainer {
     DeployedContainer {

@@ -5,14 +5,9 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-use api_types::{
-    Instance,
-    deploys::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus},
-};
-use discovery::docker::{
-    deployed::{self, DeployedContainer, History},
-    images::{self, ServiceImage},
-};
+use crate::{DeployEvent, DeployRecord, ProjectHosts, ServiceStatus};
+use api_types::Instance;
+use discovery::docker::images::{self, ServiceImage};
 use docker::DockerClient;
 use routes::View;
 use serde::{Deserialize, Serialize};
@@ -25,8 +20,10 @@ use tokio::{
     time::timeout,
 };
 
-use super::{exits::Exits, releases::Release};
-use crate::explain::Engine;
+use crate::{
+    containers::{self, DeployedContainer, History},
+    exits::Exits,
+};
 
 const FILE: StateFile = StateFile {
     name: "deploys.json",
@@ -38,9 +35,9 @@ const FILE: StateFile = StateFile {
 /// Maximum number of projects. The oldest deploy is forgotten.
 const PROJECTS_MAX: usize = 128;
 /// Time for the engine while a member or a scrape waits.
-pub(super) const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
+pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for the engine during a deploy, when it may be busy.
-pub(super) const DEPLOY_TIMEOUT: Duration = Duration::from_secs(10);
+pub const DEPLOY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Content of the file.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -53,7 +50,7 @@ struct Records {
 #[derive(Debug)]
 pub struct Deploys {
     views_rx: watch::Receiver<Arc<View>>,
-    engine: Option<Engine>,
+    docker: Option<DockerClient>,
     directory: StateDirectory,
     records: Mutex<Records>,
     /// Signals each change of the records.
@@ -62,16 +59,16 @@ pub struct Deploys {
 }
 
 impl Deploys {
-    pub(super) async fn load(
+    pub async fn load(
         views_rx: watch::Receiver<Arc<View>>,
-        engine: Option<Engine>,
+        docker: Option<DockerClient>,
         directory: StateDirectory,
     ) -> Self {
         let source = directory.clone();
         let records = blocking(move || source.load_json(FILE)).await;
         Self {
             views_rx,
-            engine,
+            docker,
             directory,
             records: Mutex::new(records.unwrap_or_default()),
             changed: Notify::new(),
@@ -82,7 +79,7 @@ impl Deploys {
     /// Follows the exits of containers from the first deploy on, and records the services that finish their work. After a reboot,
     /// the engine could not tell those from stopped ones.
     pub async fn follow_exits(&self) {
-        let Some(client) = self.client() else {
+        let Some(client) = self.docker.clone() else {
             return;
         };
         if self.records.lock().await.deploys.is_empty() {
@@ -101,7 +98,7 @@ impl Deploys {
     }
 
     /// Returns whether the result is on disk.
-    pub(crate) async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
+    pub async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
         // Only the baselines depend on restarts.
         let history = match events.first() {
             Some(DeployEvent::Began(_)) => History::Complete,
@@ -130,7 +127,7 @@ impl Deploys {
     }
 
     /// The hosts of one project, or of all.
-    pub(super) async fn project_hosts(&self, project: Option<&str>) -> Vec<ProjectHosts> {
+    pub async fn project_hosts(&self, project: Option<&str>) -> Vec<ProjectHosts> {
         let records = self.records.lock().await;
         let wanted = records
             .deploys
@@ -140,16 +137,16 @@ impl Deploys {
     }
 
     /// Compares one project, or all, with its containers.
-    pub(crate) async fn compare(
+    pub async fn compare(
         &self,
         project: Option<&str>,
         within: Duration,
     ) -> Option<Vec<ServiceStatus>> {
-        let mut records = self.records.lock().await.deploys.clone();
+        let mut records = self.records().await;
         records.retain(|record| {
             record.has_services() && project.is_none_or(|name| name == record.project)
         });
-        match self.client().filter(|_| !records.is_empty()) {
+        match self.docker.clone().filter(|_| !records.is_empty()) {
             Some(client) => timeout(within, Box::pin(self.compare_records(&client, &records)))
                 .await
                 .ok()?,
@@ -171,7 +168,7 @@ impl Deploys {
                 .iter()
                 .all(|container| container.project != *name)
         });
-        let emptied = deployed::with_unused_network(client, &projects).await;
+        let emptied = containers::with_unused_network(client, &projects).await;
         let mut statuses = Vec::new();
         for (record, is_deploying) in records.iter().zip(deploying) {
             let own =
@@ -186,12 +183,12 @@ impl Deploys {
     }
 
     /// The running images. The engine of a host without projects is not asked.
-    pub(super) async fn images(&self) -> Option<Vec<ServiceImage>> {
+    pub async fn images(&self) -> Option<Vec<ServiceImage>> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
         let has_project =
             own.is_some_and(|own| own.live().any(|record| record.traits.is_in_project()));
-        match self.client().filter(|_| has_project) {
+        match self.docker.clone().filter(|_| has_project) {
             Some(client) => timeout(ENGINE_TIMEOUT, Box::pin(images::running(&client)))
                 .await
                 .ok()?
@@ -200,42 +197,9 @@ impl Deploys {
         }
     }
 
-    /// Adds the revision to each image.
-    pub(super) async fn releases(
-        &self,
-        images: Vec<ServiceImage>,
-        statuses: &[ServiceStatus],
-    ) -> Vec<Release> {
-        let records = self.records.lock().await;
-        let release = |image: ServiceImage| {
-            let record = records
-                .deploys
-                .iter()
-                .find(|record| record.project == image.project);
-            let status = statuses
-                .iter()
-                .find(|status| status.qualified == image.service);
-            let revision = match status.and_then(|status| status.running().next()) {
-                Some(container) => container.revision.clone(),
-                None => record
-                    .map(|record| record.revision_of_image(&image.id))
-                    .unwrap_or_default(),
-            };
-            Release {
-                image,
-                revision,
-                deployed: record.map(|record| record.at),
-            }
-        };
-        images.into_iter().map(release).collect()
-    }
-
-    fn client(&self) -> Option<DockerClient> {
-        let engine = self.engine.as_ref()?;
-        Some(DockerClient::new(
-            engine.endpoint.clone(),
-            engine.resolver.clone(),
-        ))
+    /// Returns the records of all projects, the newest first.
+    pub async fn records(&self) -> Vec<DeployRecord> {
+        self.records.lock().await.deploys.clone()
     }
 
     async fn containers(
@@ -243,11 +207,11 @@ impl Deploys {
         projects: &[&str],
         history: History,
     ) -> Option<Vec<DeployedContainer>> {
-        let Some(client) = self.client() else {
+        let Some(client) = self.docker.clone() else {
             return Some(Vec::new());
         };
         let remembered = |id: &str| self.exits.last_run(id);
-        let mut containers = Box::pin(deployed::containers(
+        let mut containers = Box::pin(containers::containers(
             &client,
             projects,
             history,

@@ -10,7 +10,7 @@ use docker::{
     Container, ContainerState, Description, DockerClient, EngineError, LastRun, short_id,
 };
 
-use super::{
+use discovery::docker::{
     compose, project,
     stop::{KILLED, SIGNAL_CODES},
 };

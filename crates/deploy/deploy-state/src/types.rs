@@ -9,7 +9,7 @@ use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
 use super::baseline::Baseline;
-use crate::words::{DeployProgress, DifferenceKind};
+use api_types::{DeployProgress, DifferenceKind};
 
 /// Follows the commit of a checkout with changes.
 pub const DIRTY: &str = "-dirty";
