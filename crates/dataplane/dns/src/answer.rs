@@ -1,5 +1,5 @@
-//! Encoder for answers: builds the answer to a message from a zone, within the limits of the transport.
-//! Pure.
+//! Response encoder: builds the answer to a DNS query from a zone, within the size limit of the
+//! transport. No I/O.
 
 use hickory_proto::{
     ProtoError,
@@ -17,7 +17,7 @@ use super::{
 /// Maximum length of an answer by UDP. Packets of this size are never fragmented; fragments get lost and can
 /// be forged.
 pub(super) const DATAGRAM_BYTES_MAX: u16 = 1232;
-/// Maximum length of an answer by UDP to a client that does not announce its limit.
+/// Maximum length of an answer over UDP to a client that does not announce a limit with EDNS.
 const PLAIN_BYTES_MAX: u16 = 512;
 /// Maximum number of addresses or ports in an answer. If there are more, each answer has a different
 /// selection.
@@ -40,7 +40,7 @@ pub(super) enum Transport {
     Stream,
 }
 
-/// Result of a question.
+/// How the server handled a query.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum QueryOutcome {
     Answered,
@@ -52,7 +52,7 @@ pub(super) enum QueryOutcome {
     Malformed,
 }
 
-/// Summary of an answer.
+/// Summary of an answer, for the query counters.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct AnsweredQuery {
     /// Record type of the question, if it could be parsed.
@@ -142,7 +142,7 @@ fn write(
 
 struct ResponseWriter<'a> {
     encoder: BinEncoder<'a>,
-    /// Maximum length, without the space reserved for EDNS.
+    /// Maximum length of the response, without the space reserved for the EDNS record.
     longest: usize,
     head: Metadata,
     counts: HeaderCounts,
@@ -240,8 +240,8 @@ impl ResponseWriter<'_> {
         Ok(())
     }
 
-    /// Adds the addresses of the SRV records that were written from `at` on. Clients query missing ones
-    /// separately.
+    /// Adds the targets' addresses, as additional records, for the SRV records that start at offset
+    /// `at`. Clients query any that do not fit separately.
     fn write_targets<'a>(
         &mut self,
         endpoints: impl Iterator<Item = &'a super::service::ServiceEndpoint>,
@@ -249,7 +249,8 @@ impl ResponseWriter<'_> {
     ) -> Result<(), ProtoError> {
         let mut last = None;
         for endpoint in endpoints {
-            // Behind the owner's name, priority, weight and port.
+            // The target's name follows the owner name, the fixed fields, priority, weight and
+            // port.
             let target = at + 2 + EncodedRecord::DATA_AT + 6;
             at += 2 + endpoint.srv.bytes().len();
             // Ports of one address are adjacent.
@@ -277,7 +278,7 @@ impl ResponseWriter<'_> {
     }
 }
 
-/// All items, up to the maximum of an answer, beginning with the drawn one.
+/// Yields the items cyclically from index `rotation`, each once and at most `RECORDS_MAX`.
 fn rotate<T>(items: impl Iterator<Item = T> + Clone, rotation: usize) -> impl Iterator<Item = T> {
     let count = items.clone().count();
     let first = rotation.checked_rem(count).unwrap_or_default();

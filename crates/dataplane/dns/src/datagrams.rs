@@ -21,10 +21,10 @@ use super::{
     zone::Zone,
 };
 
-/// Size of the buffer for datagrams that the system delivers as one, up to 64 packets of one sender. Only
-/// the used part takes memory.
+/// Size of one receive buffer. The kernel can coalesce up to 64 packets of one sender into it
+/// (GRO). Only the used part takes memory.
 const BUFFER_BYTES: usize = 64 * 1024;
-/// Pause after an error of the socket, so that a persistent error does not become a busy loop.
+/// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Answers questions until the task is dropped.
@@ -94,7 +94,8 @@ impl Server {
             return;
         };
         let source = meta.addr.ip().to_canonical();
-        // A client that has the queried address itself is on this host.
+        // If the source address equals the destination address, the client is on this host and is
+        // not rate-limited.
         if meta.dst_ip.map(|ip| ip.to_canonical()) != Some(source) {
             let second = || self.started.elapsed().as_secs();
             let length = self.out.len();

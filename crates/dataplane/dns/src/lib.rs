@@ -38,10 +38,10 @@ pub use status::{DnsStatus, SharedStatus};
 pub use zone::Facts;
 use zone::Zone;
 
-/// Pause before another attempt to bind a port.
+/// Delay before retrying to bind the port.
 const BIND_RETRY: Duration = Duration::from_secs(5);
 
-/// Serves DNS at `address` until `shutdown`. Blocks: for a thread of its own.
+/// Serves DNS at `address` until `shutdown`. Blocks, so call it on a dedicated thread.
 pub fn run(
     address: SocketAddr,
     facts: Facts,
@@ -87,7 +87,8 @@ async fn serve(
     }
 }
 
-/// Rebuilds the zone whenever routes or UDP ports may have changed; ends with the agent.
+/// Rebuilds the zone whenever routes or UDP ports may have changed. Returns when the agent stops
+/// publishing views.
 async fn publish_zones(
     mut views_rx: watch::Receiver<Arc<View>>,
     zones_tx: &watch::Sender<Arc<Zone>>,

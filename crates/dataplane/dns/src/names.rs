@@ -1,4 +1,5 @@
-//! Service names as labels, for places with rules for names: DNS, and files such as `/etc/services`.
+//! Converts service names to DNS labels, for places that restrict names: DNS, and files such as
+//! `/etc/services`.
 //!
 //! Services have arbitrary names, image references such as `nginx:1.2` included. A label consists of letters,
 //! digits and hyphens. If two services have the same label, the older service gets it, as with ServicePorts.
@@ -109,7 +110,7 @@ mod tests {
         };
         for order in [["web_1", "web.1", "web-1"], ["web-1", "web_1", "web.1"]] {
             let named = named(order, created);
-            // Of equal age the first by name.
+            // If two services are equally old, the first by name gets the label.
             assert_eq!(named.by_label, [("web-1".to_owned(), "web.1")].into());
             assert_eq!(named.nameless.len(), 2, "{named:?}");
         }

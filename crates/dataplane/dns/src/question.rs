@@ -1,4 +1,4 @@
-//! Parser for questions. The bytes are untrusted; hickory reads them.
+//! Parses incoming DNS queries. The bytes are untrusted; the hickory crate decodes them.
 
 use hickory_proto::{
     op::{Edns, Header, Message, MessageType, Metadata, OpCode, Query, ResponseCode},

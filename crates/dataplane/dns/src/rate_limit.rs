@@ -9,8 +9,8 @@ use std::{
 
 /// Bytes that an address may receive per second beyond twice the size of its queries: 50 long answers.
 const BYTES_PER_SECOND: usize = 64 * 1024;
-/// Number of addresses that are counted separately. Others share a slot, and at worst retry by TCP without
-/// need.
+/// Number of counters. Source addresses are hashed to them; addresses that share one at worst retry
+/// over TCP needlessly.
 const SLOTS: usize = 1024;
 /// Length of the headers of IPv4 and UDP.
 const PACKET_HEAD_BYTES: usize = 28;
@@ -37,8 +37,8 @@ impl Default for ResponseRateLimiter {
 }
 
 impl ResponseRateLimiter {
-    /// Whether an answer of `answer` bytes may be sent to the source of a query of `query_bytes` bytes. `second` is
-    /// the time of any clock.
+    /// Returns whether an answer of `answer` bytes may be sent to the source of a query of
+    /// `query_bytes` bytes. `second` returns the current time in seconds, on any clock.
     pub(super) fn allows(
         &mut self,
         source: IpAddr,

@@ -23,7 +23,7 @@ impl EncodedRecord {
         Record::from_rdata(Name::root(), ttl, data)
             .emit(&mut encoder)
             .expect("invariant: a record of a few names fits into a message");
-        // The root's name is one byte.
+        // Strip the placeholder owner name: the root name, which is one byte.
         Self(bytes[1..].into())
     }
 
@@ -44,7 +44,7 @@ pub(super) struct Addresses {
 }
 
 impl Addresses {
-    /// `ips` should have no duplicates.
+    /// Encodes an A or AAAA record for each of `ips`, which should have no duplicates.
     pub(super) fn new(ttl: u32, ips: impl IntoIterator<Item = IpAddr>) -> Self {
         let mut addresses = Self::default();
         for ip in ips {

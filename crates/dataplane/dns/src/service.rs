@@ -13,7 +13,7 @@ use super::record::{Addresses, EncodedRecord};
 /// Input for the records of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub(super) struct ServiceInputs {
-    /// Whether it owns a ServicePort.
+    /// Whether the service owns a ServicePort.
     pub(super) owns_port: bool,
     pub(super) tcp: Vec<Contact>,
     pub(super) udp: Vec<Contact>,
@@ -22,7 +22,7 @@ pub(super) struct ServiceInputs {
 /// Address at which clients reach a port of an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Contact {
-    /// ServicePort of the port, or 0.
+    /// The ServicePort that maps to this port, or 0 if there is none.
     pub(super) service_port: u16,
     pub(super) address: SocketAddr,
     pub(super) weight: u8,
@@ -31,11 +31,11 @@ pub(super) struct Contact {
 /// The records of one service.
 #[derive(Debug)]
 pub(super) struct ServiceRecords {
-    /// Whether it owns a ServicePort.
+    /// Whether the service owns a ServicePort.
     pub(super) owns_port: bool,
-    /// Addresses of its instances.
+    /// A and AAAA records of the service's instances.
     pub(super) addresses: Addresses,
-    /// Its endpoints by TCP, and by UDP.
+    /// The service's TCP endpoints; `udp` holds its UDP endpoints.
     pub(super) tcp: Vec<ServiceEndpoint>,
     pub(super) udp: Vec<ServiceEndpoint>,
     inputs: ServiceInputs,
@@ -44,18 +44,18 @@ pub(super) struct ServiceRecords {
 /// One real port of an instance.
 #[derive(Debug)]
 pub(super) struct ServiceEndpoint {
-    /// The ServicePorts that lead to it.
+    /// The ServicePorts that map to this endpoint.
     pub(super) service_ports: BTreeSet<u16>,
     pub(super) ip: IpAddr,
-    /// Its SRV record.
+    /// The endpoint's SRV record.
     pub(super) srv: EncodedRecord,
-    /// The address of the record's target.
+    /// The A or AAAA record of the SRV target.
     pub(super) address: EncodedRecord,
 }
 
 impl ServiceRecords {
-    /// The records of the service with this label, below `instances`. Reuses `before` if it was made of the
-    /// same input.
+    /// Builds the records of the service with this label, under the domain `instances`. Reuses
+    /// `before` if it was built from the same inputs.
     pub(super) fn of(
         label: &str,
         instances: &Name,
@@ -67,7 +67,8 @@ impl ServiceRecords {
             return before.clone();
         }
         let name = instances
-            // As text, a label that begins like an internationalised name would have to be a valid one.
+            // Passed as bytes: as text, a label that begins like an internationalised name would
+            // have to be a valid one.
             .prepend_label(label.as_bytes())
             .expect("invariant: a label fits below a short name");
         let tcp = service_endpoints(&name, ttl, &inputs.tcp);
@@ -82,7 +83,7 @@ impl ServiceRecords {
         })
     }
 
-    /// The address of the instances with this label; see [`address_label`].
+    /// Finds an endpoint whose IP address is encoded as `label`; see [`address_label`].
     pub(super) fn address(&self, label: &[u8]) -> Option<&ServiceEndpoint> {
         let mut endpoints = self.tcp.iter().chain(&self.udp);
         endpoints.find(|endpoint| address_label(endpoint.ip).as_bytes() == label)

@@ -16,7 +16,7 @@ use serde::{Deserialize, Serialize};
 
 use super::{answer::AnsweredQuery, zone::Zone};
 
-/// Maximum number of services without a name that are listed.
+/// Maximum number of services without a DNS name that the status lists.
 const NAMELESS_MAX: usize = 1024;
 
 /// Record types with a counter of their own. The counter after them is for the rest, and for questions that
@@ -29,7 +29,7 @@ const RECORD_TYPES: [RecordType; 6] = [
     RecordType::SOA,
     RecordType::ANY,
 ];
-/// In the order of [`super::answer::QueryOutcome`].
+/// Names of the outcomes, in the order of [`super::answer::QueryOutcome`].
 const OUTCOMES: [&str; 5] = ["answered", "no-data", "no-name", "refused", "malformed"];
 
 /// Status of the DNS server, as `/api/v2/local` shows it.
@@ -69,7 +69,7 @@ impl SharedStatus {
         sys::lock(&self.state)
     }
 
-    /// The present state.
+    /// Returns a snapshot of the status and counters.
     pub fn current(&self) -> DnsStatus {
         let count = |counter: &AtomicU64| counter.load(Ordering::Relaxed);
         let kinds = RECORD_TYPES.into_iter().map(<&str>::from);

@@ -17,16 +17,18 @@ use super::{
 };
 use sys::process::descriptors;
 
-/// Maximum number of concurrent connections, or a sixteenth of the file descriptors; more wait.
+/// Maximum number of concurrent connections, further capped at a sixteenth of the file descriptor
+/// limit. Additional clients wait.
 const CONNECTIONS_MAX: usize = 128;
 /// Maximum length of a question. Current clients send a tenth of it.
 const QUERY_BYTES_MAX: usize = 4096;
 /// Timeout for receiving a whole question, and for sending an answer.
 const IO_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, so that running out of file descriptors does not become a busy loop.
+/// Backoff after a failed accept, so that running out of file descriptors does not become a busy
+/// loop.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 
-/// Answers until the task is dropped.
+/// Accepts TCP connections and answers their queries until the task is dropped.
 pub(super) async fn serve(
     listener: TcpListener,
     zones_rx: watch::Receiver<Arc<Zone>>,

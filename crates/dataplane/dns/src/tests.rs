@@ -1,4 +1,4 @@
-//! Questions and answers as bytes, read by hickory as any client would.
+//! Tests that send encoded queries and decode the answers with hickory, as a client would.
 
 mod foreign_bytes;
 
@@ -289,7 +289,7 @@ fn srv_records_have_ports_and_weights_of_instances() {
         ("_web._tcp.service.sidecar.", vec![one, other, two, six]),
         ("_10080._web._tcp.service.sidecar.", vec![one, two, six]),
         ("_10081._WEB._tcp.service.sidecar.", vec![other]),
-        // As the original's sidecar-dns had it.
+        // The name format of the original's sidecar-dns.
         ("_10081._web._tcp.sidecar.local.", vec![other]),
         (
             "_orders_db_16._tcp.service.sidecar.",
@@ -302,7 +302,8 @@ fn srv_records_have_ports_and_weights_of_instances() {
     ] {
         let answer = ask(&zone, name, SRV);
         assert_eq!(resolve(&zone, name, SRV), expected, "{name}");
-        // Every target has its address beside it, once, and resolves by itself.
+        // The address of every SRV target appears once as an additional record, and also resolves
+        // on its own.
         for record in &answer.answers {
             let RData::SRV(srv) = &record.data else {
                 panic!("{record}");
@@ -419,7 +420,7 @@ fn invalid_queries_get_their_response_codes() {
     assert_eq!(code(&two), ResponseCode::FormErr);
     let mut newer = with_edns(good.clone(), 1232);
     newer.edns.as_mut().unwrap().set_version(1);
-    // The number is that of a bad signature too.
+    // Compared as numbers, since BADVERS has the same code as BADSIG.
     assert_eq!(u16::from(code(&newer)), u16::from(ResponseCode::BADVERS));
     assert_eq!(code(&with_edns(good.clone(), 1232)), ResponseCode::NoError);
 

@@ -8,7 +8,8 @@
 //! | `_NAME._tcp.service.sidecar`, `_PORT._NAME._tcp.service.sidecar` | their real ports, all or those of a ServicePort |
 //! | `10-0-0-1.NAME.instances.service.sidecar` | one address, which SRV records point to |
 //!
-//! An instance that only the proxy may connect to has the address of the services and its ServicePort in these records.
+//! For an instance that only the proxy may connect to, these records hold the services' address and
+//! the ServicePort instead of the instance's own address.
 //!
 //! `sidecar.local` has everything that `service.sidecar` has: the original's sidecar-dns served
 //! `_PORT._NAME._tcp.sidecar.local`.
@@ -55,7 +56,7 @@ pub struct Facts {
     pub one_machine: bool,
 }
 
-/// All names.
+/// The DNS zone: all names and their encoded records.
 #[derive(Debug)]
 pub(super) struct Zone {
     facts: Facts,
@@ -64,7 +65,7 @@ pub(super) struct Zone {
     /// Records of the zone itself.
     pub(super) soa: EncodedRecord,
     pub(super) ns: EncodedRecord,
-    /// By label.
+    /// Records of each service, keyed by its DNS label.
     services: HashMap<Box<[u8]>, Arc<ServiceRecords>>,
     /// Reasons why services have no names of their own, one sentence each.
     pub(super) nameless: Vec<String>,
@@ -91,9 +92,9 @@ pub(super) enum Node<'a> {
     /// An empty non-terminal: only longer names exist below it.
     EmptyNonTerminal,
     Addresses(&'a Addresses),
-    /// One address of instances.
+    /// The name of a single instance address, which SRV records point to.
     Address(&'a ServiceEndpoint),
-    /// The ports behind a ServicePort, or all.
+    /// The SRV endpoints of a service, optionally restricted to one ServicePort.
     Endpoints(&'a [ServiceEndpoint], Option<u16>),
 }
 
@@ -152,7 +153,8 @@ impl Zone {
         }
     }
 
-    /// The zone of these routes, and of the UDP ports in `snapshot`. Unchanged services are reused.
+    /// Builds the zone for these routes and the UDP ports in `snapshot`. Reuses the records of
+    /// unchanged services.
     #[must_use]
     pub(super) fn next(&self, routes: &Routes, snapshot: &Snapshot) -> Self {
         let datagrams = udp_endpoints(snapshot, &routes.excluded, self.facts.one_machine);
@@ -169,7 +171,7 @@ impl Zone {
             let contacts = route.endpoints.iter().filter_map(|endpoint| {
                 let is_direct = is_direct(Protocol::Tcp, port, route, endpoint);
                 let mut contact = self.contact(port, endpoint, is_direct)?;
-                // The client may be outside of this host's NAT.
+                // Use the announced address, since the client may be outside this host's NAT.
                 if is_direct
                     && *endpoint.hostname == *snapshot.hostname
                     && let Some(record) = snapshot.service(&endpoint.hostname, &endpoint.id)
@@ -231,7 +233,8 @@ impl Zone {
         }
     }
 
-    /// Returns the contact of an endpoint; `None` if it needs a data plane that this host does not have.
+    /// Returns the address at which clients reach an endpoint; `None` if that needs a data plane
+    /// and this host has none.
     fn contact(&self, service_port: u16, endpoint: &Endpoint, is_direct: bool) -> Option<Contact> {
         let address = match is_direct {
             true => endpoint.address,
