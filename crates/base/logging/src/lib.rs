@@ -53,7 +53,7 @@ pub fn start_with(
 
 /// Adds a line that another process has formatted to the log.
 pub fn write_line(line: &str) {
-    // An error of the log output cannot be logged.
+    // A failure to write the log cannot itself be logged.
     let _ = std::io::Write::write_all(&mut Stderr, line.as_bytes());
 }
 
@@ -127,7 +127,8 @@ where
     }
 }
 
-/// Formats a line for people: its time has milliseconds. Whoever logs another time formats it with [`to_millis`].
+/// Formats a logfmt line, with the time in milliseconds. Code that logs another timestamp should
+/// format it with [`to_millis`] too.
 fn text_line(time: &str, level: &str, fields: &Fields) -> String {
     let time = to_millis(time);
     let mut line = format!("time=\"{time}\" level={level} msg={:?}", fields.message);

@@ -1,5 +1,5 @@
-//! Panics as log lines and as a count. A panic ends one task and the process goes on, so nothing else would show it: the
-//! proxy process has no standard error.
+//! Logs and counts panics. A panic ends only one task and the proxy process has no standard error,
+//! so it would otherwise go unnoticed.
 
 use std::{
     backtrace::{Backtrace, BacktraceStatus},
@@ -22,7 +22,7 @@ pub(super) fn install_hook() {
     panic::set_hook(Box::new(move |panic| {
         let total = PANICS.fetch_add(1, Ordering::Relaxed) + 1;
         if thread::current().name() == Some("main") {
-            // The process ends before a queued line is written.
+            // Print directly: the process would exit before a queued line is written.
             print(panic);
         } else if take_turn(Instant::now()) {
             log(panic, total);
@@ -30,7 +30,8 @@ pub(super) fn install_hook() {
     }));
 }
 
-/// Returns whether a line may be written now.
+/// Rate-limits panic logging: returns whether a line may be written now, and if so records the
+/// time.
 fn take_turn(now: Instant) -> bool {
     let mut logged_at = lock(&LOGGED_AT);
     let is_due = logged_at.is_none_or(|at| now >= at + LINE_INTERVAL);

@@ -1,5 +1,6 @@
-//! Bounded queue in front of standard error. A thread of its own writes the lines, so that a reader that hangs, such as
-//! journald on a slow disk, stops no task. Lines that find the queue full are dropped and counted.
+//! Bounded queue in front of standard error. A dedicated thread writes the lines, so that a stalled
+//! reader, such as journald on a slow disk, blocks no task. When the queue is full, lines are
+//! dropped and counted.
 
 use std::{
     io::{self, Write},
@@ -13,7 +14,7 @@ use tracing::warn;
 
 /// Capacity of the queue: about 1,500 lines.
 const QUEUED_BYTES_MAX: usize = 256 << 10;
-/// Time for the last lines at the end of the process.
+/// Maximum time to wait for queued lines when the process exits.
 const FLUSH_TIMEOUT: Duration = Duration::from_millis(500);
 
 static QUEUE: Mutex<Queue> = Mutex::new(Queue {
@@ -70,7 +71,7 @@ fn write_lines() {
         let queue = CHANGED.wait_while(lock(&QUEUE), |queue| queue.lines.is_empty());
         let lines = std::mem::take(&mut queue.unwrap_or_else(PoisonError::into_inner).lines);
         for line in lines {
-            // A closed output leaves no place for the error.
+            // If standard error is closed, there is nowhere to report the error.
             let _ = io::stderr().write_all(&line);
             lock(&QUEUE).bytes -= line.len();
         }
