@@ -1,4 +1,4 @@
-//! The contract of data planes, and the built-in proxy.
+//! The interface that all data planes implement, and the built-in proxy.
 
 #[cfg(target_os = "linux")]
 pub mod bpf;

@@ -1,4 +1,4 @@
-//! Signs of a lost host, as opposed to an instance that has ended.
+//! Detects a lost host, as opposed to an instance that has exited.
 
 use std::{io, net::SocketAddr, time::Duration};
 

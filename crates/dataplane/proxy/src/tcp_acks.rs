@@ -1,5 +1,6 @@
-//! Acknowledgements of data on TCP connections, read by sock_diag(7). They tell a host that is gone from an instance that
-//! does not read, whose kernel acknowledges. `TCP_USER_TIMEOUT` ends connections to both.
+//! Reads the ACK state of TCP connections through sock_diag(7). This distinguishes a host that is
+//! gone from an instance that merely does not read, whose kernel still sends ACKs.
+//! `TCP_USER_TIMEOUT` would close connections to both.
 
 use std::{collections::BTreeSet, io, net::SocketAddr, time::Duration};
 
@@ -13,8 +14,9 @@ use tokio::net::TcpStream;
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// Maximum time without an acknowledgement. Most interruptions of a network are over by then.
 const SILENCE_MAX: Duration = Duration::from_secs(10);
-/// Minimum number of retransmissions in that time: a host has nothing to acknowledge while the connection is idle. They
-/// take at least 12 s, as the first follows after 0.2 s and the pause doubles each time.
+/// Minimum number of retransmissions during `SILENCE_MAX`, since a host has nothing to acknowledge
+/// while the connection is idle. They take at least 12 s: the first follows after 0.2 s, and the
+/// backoff doubles each time.
 const RETRANSMISSIONS_MIN: u8 = 6;
 
 /// Interval between checks of data in flight. The kernel retransmits after 0.2 s at the earliest.
@@ -22,7 +24,8 @@ const FLIGHT_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// `INET_DIAG_INFO`, an attribute with a `struct tcp_info`.
 const INFO: u16 = 2;
-/// TCP sockets in `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, with that attribute.
+/// Selects TCP sockets in `TCP_ESTABLISHED` and `TCP_CLOSE_WAIT`, with the `INET_DIAG_INFO`
+/// attribute.
 const OPEN: Selection = (6, 1 << (INFO - 1), 1 << 1 | 1 << 8);
 
 /// Completes when the peer of a connection of this network namespace does not acknowledge data.
@@ -37,7 +40,8 @@ pub(crate) async fn wait_for_loss(stream: &TcpStream) {
     }
 }
 
-/// Waits until the peer has acknowledged all data, or the kernel's time for that is over. Returns whether it is over.
+/// Waits until the peer has acknowledged all data or the kernel starts to retransmit. Returns
+/// `true` in the second case.
 pub(crate) async fn are_overdue(stream: &TcpStream) -> bool {
     loop {
         match read(stream) {

@@ -8,14 +8,14 @@ use routes::PortKey;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Traffic until some moment.
+/// Cumulative traffic counters of all ports.
 #[derive(Debug, Clone, PartialEq, Default)]
 pub struct Traffic {
-    /// By ServicePort.
+    /// Traffic by ServicePort.
     pub ports: BTreeMap<u16, PortTraffic>,
     /// The ports of stand-ins, each with the name of its service.
     pub named: Vec<(String, PortKey, PortTraffic)>,
-    /// Reason for missing counters, as text for people; `None` if there are counters.
+    /// Human-readable reason why counters are missing; `None` if there are counters.
     pub trouble: Option<String>,
 }
 
@@ -64,7 +64,7 @@ impl Traffic {
 }
 
 impl PortTraffic {
-    /// Returns counters that are zero now.
+    /// Returns zeroed counters with the current time.
     pub(crate) fn zero() -> Self {
         Self {
             at: SystemTime::now().into(),

@@ -22,42 +22,45 @@ pub enum KernelError {
     /// The bind address is not reserved for services.
     #[error("unsupported bind address: {0}")]
     Bind(&'static str),
-    /// Its programs would also translate the connections of other hosts on this machine.
+    /// The agent has its own network namespace, so its BPF programs would also translate the
+    /// connections of other hosts on this machine.
     #[error("the agent has a network namespace of its own")]
     Namespace,
-    /// No hierarchy of version 2 is mounted.
+    /// No cgroup v2 hierarchy is mounted.
     #[error("cgroup v2 is not mounted")]
     NoControlGroups,
-    /// The configured directory is something else.
+    /// The configured directory is not a cgroup v2 directory.
     #[error("{} is not a cgroup v2 directory", .0.display())]
     NotControlGroup(PathBuf),
-    /// The groups of the host are not visible.
+    /// The host's cgroups are not visible from the agent's container.
     #[error("the agent's container sees only its own control group")]
     OwnControlGroup,
-    /// Programs that outlive the agent need this file system.
+    /// No BPF file system is mounted. Programs must be pinned there to outlive the agent.
     #[error("no BPF file system is mounted at /sys/fs/bpf: {0}")]
     NoBpfFileSystem(io::Error),
-    /// The file system is protected, as that of most systemd services is.
+    /// The BPF file system is read-only, as it is for most systemd services.
     #[error("the BPF file system at /sys/fs/bpf is read-only for this process")]
     ReadOnly,
-    /// Owner and mode of the file system exclude this process.
+    /// The owner and mode of the BPF file system deny this process write access.
     #[error("this process has no write access to /sys/fs/bpf: {0}")]
     NotWritable(io::Error),
-    /// Docker's default profile forbids it, whatever the capabilities are.
+    /// AppArmor denies write access, as Docker's default profile does regardless of capabilities.
     #[error("the AppArmor profile {0} denies write access to /sys/fs/bpf")]
     AppArmor(String),
-    /// Before Linux 5.11, the maps of all processes of a user count as locked memory, with their maximum size.
+    /// `RLIMIT_MEMLOCK` is too low. Before Linux 5.11, the maps of all processes of a user count as
+    /// locked memory, at their maximum size.
     #[error(
         "the BPF maps do not fit the limit of locked memory: it is {0} KiB, and they need 3 MiB"
     )]
     LockedMemory(u64),
-    /// The process lacks the privilege.
+    /// The process lacks the privilege to load BPF programs.
     #[error("this process may not load BPF programs: {0}")]
     NotPermitted(String),
     /// Any other error, such as a missing feature of the kernel.
     #[error("the kernel rejected the BPF programs: {0}")]
     Rejected(String),
-    /// Usually a map is full. The built-in proxy serves the services concerned.
+    /// A map update failed, usually because the map is full. The built-in proxy serves the affected
+    /// services.
     #[error("the kernel does not accept all services: {0}")]
     Full(MapError),
 }
@@ -133,7 +136,8 @@ impl KernelError {
         Self::of_write(error, &label)
     }
 
-    /// `label` is the security label of this process, such as `docker-default (enforce)`.
+    /// Classifies a write error. `label` is the security label of this process, such as
+    /// `docker-default (enforce)`.
     fn of_write(error: io::Error, label: &str) -> Self {
         match (error.kind(), label.split_once(" (enforce)")) {
             (io::ErrorKind::ReadOnlyFilesystem, _) => Self::ReadOnly,
@@ -142,7 +146,7 @@ impl KernelError {
         }
     }
 
-    /// Classifies an error of the loader by the system's error among its causes.
+    /// Classifies an error of the BPF loader by the OS error in its chain of causes.
     fn of_loader(error: &(dyn Error + 'static)) -> Self {
         let mut messages = Vec::new();
         let mut is_denied = false;
@@ -155,12 +159,13 @@ impl KernelError {
                 tracing::debug!(%cause, "the verifier rejects a program");
                 message.truncate(start);
             }
-            // Some errors repeat the words of their cause.
+            // Some errors repeat the message of their cause.
             if !messages.contains(&message) {
                 messages.push(message);
             }
             let system = cause.downcast_ref::<io::Error>();
-            // Not `EACCES`, with which the verifier rejects a program.
+            // Only `EPERM` means a missing privilege. `EACCES` means that the verifier rejected a
+            // program.
             is_denied |= system.and_then(Errno::from_io_error) == Some(Errno::PERM);
         }
         let messages = messages.join(": ");

@@ -25,7 +25,7 @@ use sys::log::repeated_failure::RepeatedFailure;
 const LINES_MAX: usize = 16_384;
 /// Maximum logged length of a path, in characters.
 const PATH_LOGGED_MAX: usize = 1024;
-/// Length of the buffer at which it is written, in bytes.
+/// Buffer size in bytes at which buffered lines are written to the file.
 const BUFFER_BYTES: usize = 8 * 1024;
 /// Interval at which lines are flushed, and at which the writer checks whether the file was moved.
 const FLUSH_INTERVAL: Duration = Duration::from_millis(500);
@@ -166,7 +166,7 @@ fn append_to(path: &Path) -> io::Result<File> {
     OpenOptions::new().append(true).create(true).open(path)
 }
 
-/// Writes until all senders are dropped.
+/// Writes the queued lines to the file until all senders are dropped.
 fn write(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &AtomicU64) {
     let mut writer = LineWriter::new(file);
     let mut flushed = Instant::now();
@@ -207,7 +207,7 @@ fn write(path: &Path, file: File, lines_rx: &Receiver<AccessLine>, dropped: &Ato
 
 /// File of an access log.
 trait LogFile: Write {
-    /// Removes the last bytes.
+    /// Removes the last `bytes` bytes from the file.
     ///
     /// # Errors
     /// For a pipe or a device.
@@ -235,7 +235,7 @@ impl<F: LogFile> LineWriter<F> {
         Self { file, buffer }
     }
 
-    /// Adds a line, after it has written a full buffer.
+    /// Appends a line to the buffer, flushing it first if it is full.
     ///
     /// # Errors
     /// When the buffer is full and cannot be written. The line is dropped then.
@@ -248,8 +248,9 @@ impl<F: LogFile> LineWriter<F> {
         Ok(())
     }
 
-    /// Writes the buffer. A full disk takes a part of a line: that part is removed, and the line written again later.
-    /// Where it cannot be removed, its rest follows later.
+    /// Writes the buffer. If a full disk accepts only part of a line, that part is truncated and
+    /// the whole line is written again later. If the file cannot be truncated, the rest of the line
+    /// follows later.
     fn flush(&mut self) -> io::Result<()> {
         let (mut written, mut outcome) = (0, Ok(()));
         while written < self.buffer.len() && outcome.is_ok() {
@@ -284,7 +285,7 @@ fn is_same(path: &Path, file: &File) -> bool {
 mod tests {
     use super::*;
 
-    /// A file on a disk with so many free bytes.
+    /// A fake file on a disk with `free` bytes left.
     struct Disk {
         bytes: Vec<u8>,
         free: usize,

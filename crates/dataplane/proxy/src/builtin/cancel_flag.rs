@@ -1,4 +1,4 @@
-//! One-time signal to every connection.
+//! One-shot cancellation signal that is broadcast to all connections.
 
 use std::{
     future::poll_fn,
@@ -12,7 +12,8 @@ use std::{
 
 use tokio_util::sync::CancellationToken;
 
-/// Cancellation token that every request may check: the token itself has a lock, which all threads would share.
+/// Cancellation token that is cheap enough to check on every request. A plain `CancellationToken`
+/// takes a lock, which all threads would contend for.
 #[derive(Debug, Default)]
 pub(super) struct CancelFlag {
     token: CancellationToken,
@@ -30,7 +31,8 @@ impl CancelFlag {
         self.is_cancelled.load(Acquire)
     }
 
-    /// A connection polls this with each of its messages. So only a new waker goes to the token.
+    /// Completes on cancellation. A connection polls this for every message, so the token is polled
+    /// only when the waker has changed.
     pub(super) async fn cancelled(&self) {
         let mut waiting = pin!(self.token.cancelled());
         let mut registered: Option<Waker> = None;

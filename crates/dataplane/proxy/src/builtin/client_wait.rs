@@ -1,4 +1,4 @@
-//! The wait of a client that no instance can serve at the moment, in all modes.
+//! Decides how long a client waits, in any mode, while no instance can serve it.
 //!
 //! | a client waits | for | at most |
 //! |---|---|---|
@@ -8,9 +8,10 @@
 //! | at any port, if no other endpoint can serve it as well | a host that does not answer | 20 s, [`HOST_WAIT_MAX`] |
 //! | within that time, if the service has a primary | the roles after the host's return | 3 s, see [`super::upstream::silence`] |
 //!
-//! After each delay the client begins its attempts anew. So the routes decide: it reaches the endpoint when that is back, and
-//! whatever they offer instead when they have given it up. The limit for a host applies when the routes do not change, as
-//! while the agent is away or a firewall drops the packets for one port.
+//! After each delay the client starts its attempts over, using the current routes: it reaches the
+//! endpoint once that is back, or its replacement once the routes have dropped it. The time limit
+//! for a host matters when the routes do not change, for example while the agent is down or a
+//! firewall drops the packets for one port.
 
 use std::time::{Duration, Instant};
 
@@ -22,23 +23,26 @@ use tokio::{
 
 use super::balance::SelectedEndpoint;
 
-/// Time for which clients wait in the sockets of a stand-in while their service is down. Most often it is being deployed or
-/// moved.
+/// Maximum time that clients wait in a stand-in's accept queue while their service is down, usually
+/// because it is being deployed or moved.
 #[cfg(target_os = "linux")]
 pub(super) const ACCEPT_WAIT_MAX: Duration = Duration::from_secs(30);
-/// Time in which the routes show that an instance which refuses connections has ended.
+/// Time that the routes need to show that an instance which refuses connections has exited.
 const ROUTE_UPDATE_TIME: Duration = Duration::from_secs(1);
 /// Longest wait for an expected instance, which may be starting for any time.
 const INSTANCE_WAIT_MAX: Duration = Duration::from_secs(60);
-/// The time in which gossip declares a death, and that for which the routes keep the instance afterwards.
+/// Maximum wait for an unresponsive host: the time gossip needs to declare it dead, plus the time
+/// for which the routes keep its instances afterwards.
 const HOST_WAIT_MAX: Duration = Duration::from_secs(10).saturating_add(SILENCE_GRACE);
-/// Pause between the attempts at a silent host. One fails at once while the network has no way to the host.
+/// Delay between attempts to reach an unresponsive host. An attempt fails immediately while there
+/// is no route to the host.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
 
-/// Prospect of a client that has reached no instance. Only stand-ins give their ports one.
+/// Whether a client that has reached no instance can expect one by waiting. Only stand-ins set this
+/// for their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(super) enum Outlook {
-    /// It fails at once.
+    /// The client fails immediately.
     #[default]
     None,
     /// The service has a healthy instance, as far as this host knows.
@@ -50,7 +54,7 @@ pub(super) enum Outlook {
 /// A failed attempt that is safe to repeat.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Failure<'a> {
-    /// The host of this endpoint has not answered.
+    /// The host of this endpoint has not responded.
     SilentHost(&'a SelectedEndpoint),
     /// No endpoint is left, or no time to try one.
     NoEndpoint,
@@ -60,20 +64,20 @@ pub(super) enum Failure<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 #[must_use]
 pub(super) enum Decision {
-    /// It tries all endpoints again after [`RETRY_PAUSE`].
+    /// Try all endpoints again after [`RETRY_PAUSE`].
     RetryAfterPause,
-    /// It tries all endpoints again if the port gets an instance in time.
+    /// Try all endpoints again if the port gets an instance in time.
     RetryAfterInstance,
-    /// It does not wait. Endpoints that it has not tried may still serve it.
+    /// Do not wait. Endpoints that the client has not tried yet may still serve it.
     GiveUp,
 }
 
-/// The waits of one connection or request.
+/// Tracks how long one connection or request has waited for a host or an instance.
 #[derive(Debug)]
 pub(super) struct ClientWait {
-    /// Beginning of its wait for silent hosts.
+    /// When the client began to wait for unresponsive hosts.
     host_wait_start: Option<Instant>,
-    /// Whether it gets [`HOST_WAIT_MAX`] again for the instance that it has waited for.
+    /// Whether [`HOST_WAIT_MAX`] starts over after the client has waited for a new instance.
     renews_host_wait: bool,
     has_waited_for_instance: bool,
 }
@@ -94,7 +98,8 @@ impl ClientWait {
         }
     }
 
-    /// Records a failure, also for the other clients of its endpoint, and decides whether this one waits.
+    /// Records a failure, which also affects other clients of the endpoint, and decides whether
+    /// this client waits.
     pub(super) fn decide(&mut self, failure: Failure<'_>, now: Instant) -> Decision {
         match failure {
             Failure::SilentHost(selected) => self.decide_for_host(selected, now),
@@ -118,7 +123,8 @@ impl ClientWait {
         }
         let outage_start = upstream.silence.record_outage(upstream.last_contact(), now);
         let wait_start = *self.host_wait_start.get_or_insert(now);
-        // The wait of earlier clients counts, too, so that a lasting fault does not delay every client.
+        // Time since the outage began counts too, so that a persistent fault does not delay every
+        // client.
         if now < outage_start.min(wait_start) + HOST_WAIT_MAX {
             Decision::RetryAfterPause
         } else {
@@ -128,7 +134,8 @@ impl ClientWait {
 }
 
 impl Decision {
-    /// Waits as decided, at a port with this outlook. Returns whether the client begins its attempts anew.
+    /// Waits as decided, watching the port's availability in `outlook_tx`. Returns whether the
+    /// client should start its attempts over.
     pub(super) async fn wait(self, outlook_tx: &watch::Sender<Outlook>) -> bool {
         match self {
             Self::RetryAfterPause => {
@@ -157,7 +164,7 @@ mod tests {
     use super::{Decision::*, Failure::*, *};
     use crate::builtin::balance::EndpointPool;
 
-    /// Selects one of so many endpoints on other hosts.
+    /// Selects one of `count` endpoints on other hosts.
     fn one_of(count: u8) -> SelectedEndpoint {
         let pool = EndpointPool::default();
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);

@@ -1,8 +1,8 @@
-//! The end of open connections to the instances of services with `OnUnhealthy=close`, to the addresses that such
-//! instances have left, and to a former home of data.
+//! Closes open connections to failed instances of services with `OnUnhealthy=close`, to addresses
+//! that such instances no longer have, and to a former home of data.
 //!
-//! A connection outlasts its endpoint's place in the route, and in mode tcp even its port. So the signal belongs to the
-//! instance, or to the home.
+//! A connection can outlive its endpoint's entry in the route, and in mode tcp even its port. So
+//! close signals are kept per instance or per home.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -37,7 +37,7 @@ pub(super) struct CloseSignals {
 pub(super) struct Cut<'a>(Option<Pin<Box<dyn Future<Output = ()> + Send + 'a>>>);
 
 impl CloseSignals {
-    /// Adds the new instances. It precedes their first connection.
+    /// Creates signals for new instances and homes. Must be called before their first connection.
     pub(super) fn extend(&self, routes: &Routes) {
         let mut signals = lock(&self.signals);
         for token in routes.lasting.iter().chain(&*routes.homes) {
@@ -45,7 +45,8 @@ impl CloseSignals {
         }
     }
 
-    /// Closes the connections that these routes no longer allow. The routes are in force, so the clients reach another instance.
+    /// Closes the connections that these routes no longer allow. The routes must already be
+    /// applied, so that reconnecting clients reach another instance.
     pub(super) fn cut(&self, routes: &Routes) {
         self.former_tx.send_if_modified(|former| {
             std::mem::replace(former, routes.former_addresses.clone()) != *former
@@ -55,14 +56,16 @@ impl CloseSignals {
         if ended.is_empty() {
             return;
         }
-        // An instance that is still routed has only lost the label.
+        // An instance that is still routed has only lost its `OnUnhealthy` label, so its
+        // connections stay open.
         let routed = routes.routed_tokens();
         for (_, signal) in ended.iter().filter(|(token, _)| !routed.contains(token)) {
             signal.cancel();
         }
     }
 
-    /// Closes all these connections but those to `homes`, for a proxy that gets no further routes.
+    /// Closes all tracked connections except those to `homes`. For a proxy that gets no further
+    /// routes.
     pub(super) fn cut_all_but(&self, homes: Arc<BTreeSet<u64>>) {
         self.cut(&Routes {
             homes,
@@ -70,7 +73,8 @@ impl CloseSignals {
         });
     }
 
-    /// Completes when a relayed connection has to close, even if it is older than the label.
+    /// Completes when a relayed connection has to close, even if it was opened before the
+    /// `OnUnhealthy` label was set.
     pub(super) async fn of_connection(&self, upstream: &Upstream) {
         upstream.got_close_key.cancelled().await;
         self.after(upstream, Duration::ZERO).await;
@@ -81,7 +85,8 @@ impl CloseSignals {
         self.after(upstream, REQUEST_GRACE)
     }
 
-    /// `grace` is the time for which a former address may still be used.
+    /// Returns the close signal for `upstream`. `grace` is the time for which a former address may
+    /// still be used.
     fn after<'a>(&'a self, upstream: &'a Upstream, grace: Duration) -> Cut<'a> {
         let Some(token) = upstream.close_key() else {
             return Cut(None);
@@ -99,7 +104,8 @@ impl CloseSignals {
 
     /// Completes when the instance with this token has left the address of `upstream`.
     async fn address_is_left(&self, token: u64, upstream: &Upstream, grace: Duration) {
-        // An address that is routed stays: another port of the instance may have left it, or the instance may have returned.
+        // Never close while the address is still routed: the instance may have left it only with
+        // another port, or may have returned.
         upstream.retired.cancelled().await;
         tokio::time::sleep(grace).await;
         let address = (token, upstream.destination.instance().ip());

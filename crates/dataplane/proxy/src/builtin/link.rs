@@ -18,7 +18,7 @@ use super::{
     tunnel::{Channel, Stream},
 };
 
-/// Owned connection. Dropping it ends the connection in order.
+/// Owned connection. Dropping it closes the connection gracefully.
 #[derive(Debug)]
 pub(super) enum Link {
     Tcp(TcpStream),
@@ -50,7 +50,7 @@ impl Link {
         let is_special = unheard_max.is_some();
         let lacks_defaults = match self {
             Self::Tcp(_) => true,
-            // The connection of a tunnel keeps the options of its former stream.
+            // A pooled tunnel connection keeps the socket options of its previous stream.
             Self::Tunnel(stream) => stream.channel().has_other_options.swap(is_special, Relaxed),
         };
         if is_special || lacks_defaults {
@@ -74,7 +74,7 @@ impl Link {
 }
 
 impl<'a> Socket<'a> {
-    /// The TCP connection that carries it, for options and addresses.
+    /// Returns the underlying TCP connection, for socket options and addresses.
     pub(super) fn tcp(self) -> &'a TcpStream {
         match self {
             Self::Tcp(stream) => stream,
@@ -82,7 +82,7 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Like [`Self::tcp`], but does not record a change of its options.
+    /// Like [`Self::tcp`], but does not mark a tunnel's socket options as changed.
     fn carrier(self) -> &'a TcpStream {
         match self {
             Self::Tcp(stream) => stream,
@@ -90,7 +90,7 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Reads into `buffer`, which has room. Returns the number of bytes, 0 after the sender's end.
+    /// Reads into `buffer`, which must not be empty. Returns the number of bytes, or 0 at EOF.
     pub(super) fn poll_read(
         self,
         cx: &mut Context<'_>,
@@ -120,7 +120,7 @@ impl<'a> Socket<'a> {
         }
     }
 
-    /// Like [`Self::try_write`], but waits for room.
+    /// Like [`Self::try_write`], but waits until the socket is writable.
     pub(super) fn poll_write(self, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         loop {
             ready!(self.carrier().poll_write_ready(cx))?;
@@ -185,7 +185,7 @@ impl<'a> Socket<'a> {
         poll_fn(move |cx| self.poll_shutdown(cx))
     }
 
-    /// Makes the close of the connection a reset.
+    /// Makes the connection send a reset when it is closed.
     pub(super) fn abort(self) {
         if let Self::Tunnel(channel) = self {
             channel.abort();

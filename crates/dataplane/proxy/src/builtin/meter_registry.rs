@@ -30,12 +30,14 @@ use crate::{
     plane::Counters,
 };
 
-/// Maximum number of meters. Further sources count as programs of this host, which take one more meter for each port.
+/// Maximum number of meters. Further sources are counted as processes of this host, which takes one
+/// more meter per port.
 const METERS_MAX: usize = 4096;
-/// Pause between two connections from one address after which the second gets another meter. An engine needs longer to
-/// give the address of a container to the next one.
+/// Gap between two connections from one address after which the second gets a new meter. The Docker
+/// daemon takes longer than this to reassign a container's address.
 const REUSE_PAUSE_MIN: Duration = Duration::from_millis(100);
-/// Maximum numbers of such replaced meters, with and without an open connection. Beyond them, an address keeps its meter.
+/// Maximum number of replaced meters that still have open connections; `ENDED_MAX` limits those
+/// without. Beyond these limits, an address keeps its meter.
 const LINGERING_MAX: usize = 1024;
 const ENDED_MAX: usize = 8192;
 
@@ -48,7 +50,7 @@ struct AllMeters {
     sources: Mutex<SourceMeters>,
     /// Instances that have had a call. Each endpoint and each call in progress holds a reference.
     instances: Mutex<Vec<(InstanceName, Arc<Meter>)>>,
-    /// Those of the connected stand-ins.
+    /// Counters of refused connections, one for each connected stand-in.
     refusals: Mutex<Vec<Weak<Mutex<Refusals>>>>,
     /// Whether to look up the control groups of this host's clients, which costs a system call for each connection.
     has_host_network: AtomicBool,
@@ -56,9 +58,11 @@ struct AllMeters {
 
 #[derive(Debug, Default)]
 struct SourceMeters {
-    /// By the address of the port in memory, which its entry reserves, and by client.
+    /// Keyed by the port's memory address, which the entry's `Weak` keeps from being reused, and by
+    /// client.
     current: HashMap<(usize, CallerKey), Entry>,
-    /// Replaced entries with open connections, and the calls of the other replaced ones.
+    /// Replaced entries that still have open connections. `ended` holds the calls of those that
+    /// have none.
     lingering: Vec<Entry>,
     ended: Vec<Calls>,
 }
@@ -76,7 +80,7 @@ struct Entry {
     meter: Arc<Meter>,
     client: CallerKey,
     port: Weak<ServedPort>,
-    /// Service of the port, for the time after it is closed.
+    /// Name of the port's service, kept for use after the port is closed.
     service: String,
     unit: Unit,
     /// Time of the last new connection.
@@ -136,7 +140,7 @@ impl Meters {
         for refusals in lock(&self.0.refusals).iter().filter_map(Weak::upgrade) {
             calls.extend(lock(&refusals).take());
         }
-        // Outside of the lock, for which the first call to an instance waits.
+        // Read the meters outside the lock, which the first call to an instance has to take.
         let mut meters = std::mem::take(&mut *lock(&self.0.instances));
         let mut instances = Vec::new();
         meters.retain(|(name, meter)| {
@@ -194,7 +198,8 @@ impl SourceMeters {
         entry.meter.clone()
     }
 
-    /// Sets an entry aside with the time of its last connection, by which the agent finds the container that made it.
+    /// Retires an entry, keeping the time of its last connection, from which the agent determines
+    /// the container that made it.
     fn replace(&mut self, key: (usize, CallerKey)) {
         let Some(mut entry) = self.current.remove(&key) else {
             return;
@@ -224,7 +229,7 @@ impl Entry {
         matches!(self.client, CallerKey::Address(_)) && pause >= REUSE_PAUSE_MIN
     }
 
-    /// Adds the calls to `all`. Returns whether further ones may follow.
+    /// Moves the entry's calls to `all`. Returns whether more may follow.
     fn take_into(&mut self, all: &mut Vec<Calls>) -> bool {
         let calls = self.take();
         let is_open = calls.open > 0;
@@ -233,7 +238,7 @@ impl Entry {
     }
 
     fn take(&mut self) -> Calls {
-        // Before the counts: a connection that ends in between may still add to them.
+        // Read before the counts: a connection that closes in between may still add to them.
         let open = self.open();
         if let Some(port) = self.port.upgrade() {
             self.service = port.service();

@@ -1,10 +1,10 @@
 //! The built-in data plane: this process listens on every ServicePort and relays the bytes. It needs no other
 //! software.
 //!
-//! It follows the newest [`routes::Routes`] and skips those in between. A new route gets a listener, a removed one loses it
-//! (clients are refused), and a changed one only gets other endpoints for its next connections. None of this affects
-//! an established connection: it ends when its client or its endpoint closes it, or when the drain at shutdown times
-//! out.
+//! The proxy follows the newest [`routes::Routes`] and skips those in between. A new route gets a
+//! listener, a removed one loses it (clients are refused), and a changed one only gets other
+//! endpoints for its next connections. None of this affects an established connection: it ends when
+//! its client or its endpoint closes it, or when the drain at shutdown times out.
 //!
 //! In tcp mode connections are balanced, retried on the next endpoint, and counted. There is no idle timeout, because
 //! a database connection may be silent for hours; keep-alive probes detect the dead ones.

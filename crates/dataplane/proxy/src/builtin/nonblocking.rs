@@ -1,4 +1,4 @@
-//! Operations on sockets that return at once.
+//! Non-blocking socket operations.
 
 use std::io::{self, ErrorKind, Read as _};
 

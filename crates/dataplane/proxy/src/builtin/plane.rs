@@ -33,30 +33,33 @@ use crate::{
     plane::{Counters, NextCheck, Plane, Report, Schedule},
 };
 
-/// Share of the file descriptors for a data plane in the agent's own process.
+/// A data plane inside the agent's process may use one in this many file descriptors.
 pub(super) const SHARE_IN_AGENT: usize = 4;
-/// Pauses before the first and the last early retry to open a port. After those, each check retries.
+/// Initial and maximum backoff for early retries to open a port. After those, each periodic check
+/// retries.
 const RETRY_MIN: Duration = Duration::from_millis(100);
 const RETRY_MAX: Duration = Duration::from_secs(1);
-/// Time after a hand-over in which no idle client is closed. A busy one is asked to reconnect by then, with a response.
+/// Time after a hand-over during which idle clients are not closed. Within it, a busy client gets a
+/// response that asks it to reconnect.
 const LAST_REQUEST_TIME: Duration = Duration::from_millis(500);
 
 /// Hand-over of listening sockets from one plane to the next, so that the ports are never closed in between.
 #[derive(Debug)]
 pub struct ListenerHandover {
-    /// Sockets that listen on the bind address already. Those without a route in the first routes are closed then.
+    /// Sockets that already listen on the bind address. Those that the first routes do not use are
+    /// then closed.
     pub inherited: Listeners,
-    /// Receives the sockets at the end, unless this host leaves. The plane then ends with its last connection, however
-    /// long that takes.
+    /// Receives the sockets when the plane stops, unless this host leaves the cluster. The plane
+    /// then runs until its last connection closes, however long that takes.
     pub successor_tx: oneshot::Sender<Listeners>,
     /// Cancelled when the successor has opened its own sockets for the ports that are steered or redirected.
     pub relieved: CancellationToken,
-    /// Cancelled when the last routes of this plane are out of date. Clients that wait for their next request are then
-    /// closed, so that the successor gets it.
+    /// Cancelled when this plane's last routes are out of date. Idle client connections are then
+    /// closed, so that their next request goes to the successor.
     pub outdated: CancellationToken,
     /// Cancelled when a service of this plane's routes has got another home.
     pub home_moved: CancellationToken,
-    /// Limits the wait for connections to the drain timeout.
+    /// Cancel this to limit the wait for open connections to the drain timeout.
     pub stop: CancellationToken,
 }
 
@@ -83,7 +86,8 @@ impl Plane for BuiltinPlane {
         let tunnels = &view.routes.tunnels;
         self.shared.namespaces.follow(&tunnels.namespaces);
         if !self.shared.tunnels.has_settings(tunnels) {
-            // Before the keys: a peer that waits for those asks for its target at once.
+            // Update the targets before the keys: a peer that waits for the keys requests its
+            // target immediately.
             self.shared.tunnel_targets.follow(tunnels);
             self.shared.tunnels.follow(tunnels);
         }
@@ -148,8 +152,8 @@ impl Plane for BuiltinPlane {
 }
 
 impl BuiltinPlane {
-    /// Creates a plane for the address `bind`. With a `handover` it has a process of its own, and all file descriptors
-    /// of that. Otherwise it takes a part of them.
+    /// Creates a plane for the address `bind`. With a `handover` the plane has its own process and
+    /// may use all of its file descriptors. Otherwise it uses only a share.
     pub fn new(options: &Options, bind: IpAddr, mut handover: Option<ListenerHandover>) -> Self {
         let share = handover.as_ref().map_or(SHARE_IN_AGENT, |_| 1);
         let shared = Arc::new(Shared::new(options, descriptors::limit() / share));
@@ -184,7 +188,7 @@ impl BuiltinPlane {
         self.status_tx.subscribe()
     }
 
-    /// Returns the entry for tunnels of other hosts.
+    /// Returns the acceptor for inbound tunnels from other hosts.
     pub fn acceptor(&self) -> Acceptor {
         Acceptor(self.shared.clone())
     }

@@ -34,7 +34,7 @@ use super::{
 };
 use crate::{client_acl::ClientAcl, lock};
 
-/// Pause after an operation failed for lack of a file descriptor.
+/// Backoff after an operation failed for lack of a file descriptor.
 pub(super) const SHORTAGE_PAUSE: Duration = Duration::from_millis(50);
 
 /// Common state of all listeners and connections.
@@ -63,13 +63,13 @@ pub(super) struct Shared {
     /// Notifies of a change of the status that cannot wait for the next check.
     pub(super) news: Notify,
     pub(super) accept_failures: AtomicU64,
-    /// Failures to accept, for the log: they affect every connection or none.
+    /// Rate-limits the logging of accept failures, which affect every connection or none.
     pub(super) accept_failure: Mutex<RepeatedFailure>,
-    /// Clients that had to wait, for the log.
+    /// Rate-limits the warning that clients have to wait for capacity.
     pub(super) crowding: Mutex<RepeatedFailure>,
     /// Number of ports at which a client waits for the end of another connection.
     pub(super) crowded_ports: AtomicU64,
-    /// Asks for the descriptors of idle connections.
+    /// Signals a descriptor shortage, upon which idle connections to endpoints are closed.
     pub(super) shortage: Notify,
 }
 
@@ -127,8 +127,8 @@ impl Shared {
             .of_connection(self.client_address(client, port))
     }
 
-    /// Returns whether a client's connection ends with the current response: because another plane serves the port,
-    /// or because other clients wait for their turn.
+    /// Returns whether a client's connection should close after the current response: because
+    /// another plane serves the port, or because other clients wait for a permit.
     pub(super) fn ends_connections(&self, port: &ServedPort) -> bool {
         self.retiring.is_cancelled() || port.is_closed() || self.is_crowded()
     }
@@ -145,7 +145,8 @@ impl Shared {
         self.sessions.admit(address, &self.capacity, &ports, now)
     }
 
-    /// Waits a moment for a free file descriptor, and has idle connections to endpoints closed.
+    /// Requests that idle connections to endpoints be closed, and waits briefly for a free file
+    /// descriptor.
     pub(super) async fn wait_for_descriptor(&self) {
         self.shortage.notify_one();
         tokio::time::sleep(SHORTAGE_PAUSE).await;
@@ -162,7 +163,7 @@ impl Shared {
     }
 }
 
-/// Takes a permit. While none is free, asks clients in http and ws mode to make room.
+/// Acquires a client permit. While none is free, signals connections in http and ws mode to close.
 pub(super) async fn wait_for_turn(
     address: SocketAddr,
     shared: &Shared,

@@ -31,9 +31,9 @@ const KEEPALIVE_HOST_WATCH: TcpKeepalive = TcpKeepalive::new()
     .with_time(Duration::from_secs(1))
     .with_interval(Duration::from_secs(1));
 
-/// Disables Nagle's algorithm and enables the detection of dead peers, with early detection if there is an
-/// `unheard_max` for [`set_user_timeout`]. Errors are only logged: a socket too broken for its options fails with the
-/// first byte.
+/// Disables Nagle's algorithm and enables dead-peer detection, which is faster if `unheard_max` is
+/// given for [`set_user_timeout`]. Errors are only logged: a socket that is too broken to take
+/// options fails on its first byte.
 pub(super) fn set_socket_options(stream: &TcpStream, unheard_max: Option<Duration>) {
     if let Err(error) = stream.set_nodelay(true) {
         tracing::debug!(%error, "cannot set options of a socket");

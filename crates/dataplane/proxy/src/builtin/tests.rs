@@ -325,7 +325,7 @@ fn dead_endpoint() -> (SocketAddr, tokio::net::TcpSocket) {
     (socket.local_addr().unwrap(), socket)
 }
 
-/// One figure of each endpoint of a port.
+/// Returns one counter for each endpoint of a port.
 fn each(port: &PortStatus, figure: impl Fn(&EndpointStatus) -> u64) -> Vec<u64> {
     port.endpoints.iter().map(figure).collect()
 }
@@ -409,8 +409,7 @@ async fn client_is_reset_when_no_endpoint_answers() {
 
     #[cfg(not(target_os = "linux"))]
     socket.bind(one).unwrap();
-    // There is no other endpoint, so one that returns gets connections although it is selected
-    // last.
+    // There is no other endpoint, so the ejected one gets connections as soon as it is back.
     let returned = socket.listen(1).unwrap();
     let _client = rig.connect().await;
     succeed("the connection at the endpoint", returned.accept()).await;

@@ -1,5 +1,5 @@
-//! The endpoints to which streams of other hosts lead: the ports of this host, and those to which it leads guests on.
-//! [`super::tunnel::Tunnels::may_use`] decides who gets which.
+//! The endpoints that other hosts can reach through tunnels: the ports of this host, and the remote
+//! ones to which it forwards guests. [`super::tunnel::Tunnels::may_use`] decides who may use which.
 
 use std::{
     collections::HashMap,
@@ -57,7 +57,7 @@ impl TunnelTargets {
         }
     }
 
-    /// Retires all targets, as no further route will show that one has left. Their open streams go on.
+    /// Retires all targets, since no later route update would do so. Their open streams continue.
     pub(super) fn retire(&self) {
         for (_, upstream) in lock(&self.0).values() {
             upstream.retire();

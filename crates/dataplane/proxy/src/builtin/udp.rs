@@ -51,31 +51,33 @@ use routes::Destination;
 
 /// Time without a datagram after which a session ends.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The same for a client that has sent only one datagram, such as a DNS query, and for one whose datagrams go to a
-/// successor.
+/// Idle timeout of a session whose client has sent only one datagram, such as a DNS query, or whose
+/// datagrams now go to the next proxy.
 pub(super) const IDLE_TIMEOUT_SINGLE: Duration = Duration::from_secs(10);
-/// The same while few further clients can be served, and while the proxy stops.
+/// Idle timeout of a session while the proxy is close to its client limit, or is stopping.
 pub(super) const IDLE_TIMEOUT_CROWDED: Duration = Duration::from_secs(1);
 /// Interval between two checks of all sessions.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Pause after an error of the socket, so that a persistent error does not become a busy loop.
+/// Backoff after a socket error, so that a persistent error does not become a busy loop.
 const ERROR_PAUSE: Duration = Duration::from_millis(100);
-/// Size of the buffer for datagrams that the system delivers as one. Only the used part takes memory.
+/// Size of one receive buffer, into which the kernel may coalesce datagrams (GRO). Only the used
+/// part takes memory.
 const BUFFER_BYTES: usize = 64 * 1024;
 /// Maximum number of buffers per system call.
 const BATCH: usize = 8;
-/// Maximum number of datagrams that are sent again after a refusal. Resolvers send two at once, for both types of
-/// addresses.
+/// Maximum number of datagrams that are resent after an endpoint has refused them. DNS resolvers
+/// send two at once, for A and AAAA.
 const REPEATED_MAX: usize = 4;
 
-/// Size of a socket's buffer for datagrams that wait, such as the metrics that many processes send in the same moment:
-/// about 10,000 small ones. The system doubles it for its own data. Only the used part takes memory.
+/// Size of a socket's kernel buffer. It holds about 10,000 small datagrams, for bursts such as
+/// metrics that many processes send at once. The kernel doubles the value for its bookkeeping. Only
+/// the used part takes memory.
 const SOCKET_BUFFER_BYTES: usize = 4 * 1024 * 1024;
 
 thread_local! {
-    /// Buffers for the datagrams of clients that this thread passes on. A range of ports shares them.
+    /// Per-thread buffers for datagrams from clients, shared by all ports.
     static RECEIVED: RefCell<Vec<u8>> = RefCell::new(vec![0; BATCH * BUFFER_BYTES]);
-    /// Buffer for the reply that this thread passes on.
+    /// Per-thread buffer for a reply from an endpoint.
     static REPLY: RefCell<Vec<u8>> = RefCell::new(vec![0; BUFFER_BYTES]);
 }
 
@@ -100,7 +102,8 @@ impl ServiceSocket {
             if error.kind() != io::ErrorKind::AddrInUse {
                 return Err(error);
             }
-            // An earlier proxy may still have a socket that has yielded the number. The newest socket gets the datagrams.
+            // An earlier proxy may still hold a socket on this port, with `SO_REUSEADDR` set. The
+            // newest socket gets the datagrams.
             socket.set_reuse_address(true)?;
             socket.bind(&address.into())?;
             socket.set_reuse_address(false)?;
@@ -112,7 +115,7 @@ impl ServiceSocket {
         self.socket.local_addr()
     }
 
-    /// Serves clients until `stop`. Replies pass for as long as the socket is open.
+    /// Serves clients until `stop`. Replies are relayed for as long as the socket is open.
     pub(super) async fn serve(
         self: Arc<Self>,
         port: Arc<ServedPort>,
@@ -139,7 +142,8 @@ impl ServiceSocket {
                     if ready.is_err() || RECEIVED.with_borrow_mut(|memory| relay.receive(memory)).is_err() {
                         tokio::time::sleep(ERROR_PAUSE).await;
                     } else if relay.sessions.len() > sessions {
-                        // In a burst of clients, sessions pass their replies before later ones evict them.
+                        // Yield, so that in a burst of new clients, sessions relay their replies
+                        // before later ones evict them.
                         tokio::task::yield_now().await;
                     }
                 }
@@ -151,19 +155,20 @@ impl ServiceSocket {
         socket.set_nonblocking(true)?;
         let socket = UdpSocket::from_std(socket)?;
         let state = UdpSocketState::new((&socket).into())?;
-        // The state has just forbidden it.
+        // `UdpSocketState::new` has just disabled fragmentation.
         allow_fragments(&socket);
         enlarge_buffers(&socket);
         Ok(Self { socket, state })
     }
 
-    /// Lets a later socket have the number. This one is about to close, but it may stay open in a released proxy that has
-    /// handed it over, until the last TCP connection of that proxy ends.
+    /// Sets `SO_REUSEADDR`, so that a later socket can bind this port. This socket is about to
+    /// close, but a proxy of a released version that handed it over may keep it open until its last
+    /// TCP connection ends.
     pub(super) fn yield_number(&self) {
         let _ = SockRef::from(&self.socket).set_reuse_address(true);
     }
 
-    /// Returns another descriptor of the socket, for a successor. This one still sends replies.
+    /// Duplicates the socket's descriptor for the next proxy. This one still sends replies.
     pub(super) fn share(&self) -> io::Result<std::net::UdpSocket> {
         Ok(SockRef::from(&self.socket).try_clone()?.into())
     }
@@ -187,7 +192,7 @@ fn allow_fragments(socket: &UdpSocket) {
         use rustix::net::sockopt::{
             Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery, set_ip_mtu_discover, set_ipv6_mtu_discover,
         };
-        // Sockets for IPv4 have no options of IPv6.
+        // Errors are ignored, since IPv4 sockets have no IPv6 options.
         let _ = set_ip_mtu_discover(socket, Ipv4PathMtuDiscovery::DONT);
         let _ = set_ipv6_mtu_discover(socket, Ipv6PathMtuDiscovery::DONT);
     }
@@ -214,7 +219,7 @@ fn enlarge_buffers(socket: &UdpSocket) {
     let _ = socket.set_send_buffer_size(SOCKET_BUFFER_BYTES);
 }
 
-/// A client, and the address of this host that it has used.
+/// A client's address, and the local address to which it sent its datagram.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 struct UdpClient {
     address: SocketAddr,
@@ -232,8 +237,8 @@ struct Relay {
 }
 
 impl Relay {
-    /// Forgets sessions that have ended. Clients of the reserve get a new session if a preferred endpoint is available
-    /// again; replies to the former one still pass.
+    /// Removes sessions that have ended, and sessions with a reserve endpoint if a preferred one is
+    /// available again. Those clients get a new session; replies to the old one are still relayed.
     fn tidy(&mut self, now: Instant) {
         let outranked = self.port.pool.outranked(now);
         self.sessions.retain(|_, session| {
@@ -279,7 +284,8 @@ impl Relay {
     fn forward(&mut self, client: UdpClient, origin: ClientAddress, datagram: &[u8]) {
         let session = self.sessions.get(&client);
         let is_private = self.port.gate.is_private();
-        // A datagram from another interface may only pretend to be part of the session.
+        // A datagram that arrives on another interface may be spoofed, so it needs its own access
+        // check.
         let is_known = |session: &Arc<Session>| session.is_admitted && session.origin == origin;
         if is_private && !session.is_some_and(is_known) && !admit(origin, &self.port, &self.shared)
         {
@@ -302,8 +308,8 @@ impl Relay {
         }
     }
 
-    /// Starts a session with its first datagram. Returns `None` if there is no endpoint, no free descriptor, or no
-    /// access control.
+    /// Starts a session with its first datagram. Returns `None` if there is no endpoint or no free
+    /// descriptor, or if access control rejects the client.
     fn begin(
         &self,
         client: UdpClient,
@@ -364,7 +370,8 @@ struct Session {
     client: UdpClient,
     /// Origin of the first datagram.
     origin: ClientAddress,
-    /// Whether a private route has admitted that origin. Other routes examine no client.
+    /// Whether that origin has passed the access check of a private route. Other routes do not
+    /// check clients.
     is_admitted: bool,
     /// `None` after the end of the session.
     target: Mutex<Option<Target>>,
@@ -373,7 +380,7 @@ struct Session {
     is_single: AtomicBool,
 }
 
-/// Receiver of a client's datagrams, with those that it may refuse.
+/// The current endpoint of a session, with the datagrams to resend if it refuses them.
 #[derive(Debug)]
 struct Target {
     association: Arc<Association>,
@@ -384,7 +391,7 @@ struct Target {
 }
 
 impl Session {
-    /// The association, until the session ends.
+    /// Returns the current association with an endpoint; `None` after the session has ended.
     fn association(&self) -> Option<Arc<Association>> {
         Some(lock(&self.target).as_ref()?.association.clone())
     }
@@ -456,13 +463,14 @@ struct Association {
 /// Transport between this proxy and an endpoint.
 #[derive(Debug)]
 enum DatagramTransport {
-    /// It receives nothing from other addresses.
+    /// A connected UDP socket, which receives nothing from other addresses.
     Socket(UdpSocket),
     Tunnel(tunnel::datagrams::Session),
 }
 
 impl Association {
-    /// Opens an association with the next endpoint that is not in `tried`, and adds those without a route.
+    /// Opens an association with the next endpoint that is not in `tried`. Endpoints that turn out
+    /// to be unreachable are added to `tried`.
     fn open(
         client: UdpClient,
         port: &ServedPort,
@@ -503,7 +511,7 @@ impl Association {
         }
     }
 
-    /// Sends a datagram. A full buffer loses it, as any router does.
+    /// Sends a datagram. If the buffer is full it is dropped, as a router would.
     fn send(&self, datagram: &[u8], port: &ServedPort) {
         let is_sent = match &self.transport {
             DatagramTransport::Socket(socket) => {
@@ -529,7 +537,7 @@ pub(super) fn send(
     datagram: &[u8],
 ) -> io::Result<usize> {
     net::residence::confirm(instance.residence, socket)?;
-    // Not by `try_send`, which does not work before the runtime has seen that the socket is writable.
+    // Send directly: `try_send` fails until tokio has seen that the socket is writable.
     SockRef::from(socket).send(datagram)
 }
 
@@ -599,7 +607,7 @@ struct Replies {
     /// Socket of the service. Sessions do not keep it open.
     socket: Weak<ServiceSocket>,
     shared: Arc<Shared>,
-    /// After it, the socket of the service may close at any time.
+    /// Cancelled when the port's relay stops. The service socket may then close at any time.
     relay_stop: CancellationToken,
 }
 
@@ -666,7 +674,8 @@ impl Replies {
                 }
             }
         }
-        // Closes the socket to the endpoint, although the relay still knows the session.
+        // Close the socket to the endpoint now, since the relay may keep the session in its map for
+        // a while.
         *lock(&self.session.target) = None;
         seat.release();
     }
@@ -685,7 +694,7 @@ impl Replies {
     async fn pass_reply(&self, association: &Association) -> io::Result<()> {
         let pass = |reply: &[u8]| {
             self.session.seat.touch(Instant::now());
-            // A reply that cannot be sent is lost, as on any other way.
+            // A reply that cannot be sent is dropped, as anywhere else on a UDP path.
             let socket = self.socket.upgrade();
             if socket.is_some_and(|socket| socket.reply(self.session.client, reply).is_ok()) {
                 let (_, to_client) =
@@ -701,7 +710,8 @@ impl Replies {
         };
         socket.ready(Interest::READABLE | Interest::ERROR).await?;
         {
-            // A datagram that is forwarded at this moment joins the refused ones.
+            // Hold the lock, so that a datagram that is forwarded concurrently is resent with the
+            // refused ones.
             let _target = lock(&self.session.target);
             take_error(socket).inspect_err(|_| association.refused.cancel())?;
         }

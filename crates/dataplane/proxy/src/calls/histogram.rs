@@ -1,8 +1,8 @@
-//! Latency histogram with logarithmic buckets. All hosts have the same buckets, so their histograms add up, which
-//! percentiles do not.
+//! Latency histogram with logarithmic buckets. All hosts use the same buckets, so their histograms
+//! can be summed, unlike percentiles.
 //!
-//! Bucket `n` begins at 2^(n/8) µs. Its middle is within 4.5 % of all its values. The numbers of the buckets travel between
-//! agents, and must stay the same in all versions.
+//! Bucket `n` begins at 2^(n/8) µs. Its midpoint is within 4.5 % of all its values. Bucket indexes
+//! are sent between agents, and must stay the same in all versions.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering::Relaxed},
@@ -12,7 +12,7 @@ use std::{
 use serde::{Deserialize, Serialize};
 
 const BUCKETS_PER_DOUBLING: f32 = 8.0;
-/// Number of buckets. The last one has all times from 66 min.
+/// Number of buckets. The last one holds all times of 66 min or more.
 const BUCKETS: usize = 1 << u8::BITS;
 
 /// Counts by bucket, in the order of the buckets and without empty ones.

@@ -3,7 +3,8 @@
 //! A call is a request, a connection in mode tcp, or a UDP session. The data plane of the client's host counts it, once:
 //! retries and the receiver of a tunnel add nothing.
 //!
-//! A call is one error at most. A data plane names the errors that it cannot see.
+//! A call counts as at most one error. Each data plane reports which kinds of errors it cannot
+//! detect.
 
 mod histogram;
 mod undetectable_errors;
@@ -21,7 +22,7 @@ use serde::{Deserialize, Serialize};
 pub(crate) use self::histogram::AtomicHistogram;
 pub use self::{histogram::Histogram, undetectable_errors::Unseen};
 
-/// Result of a reading.
+/// The calls that a data plane has counted since the last reading.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Readout {
     /// All calls, by service and source.
@@ -47,7 +48,7 @@ pub struct Calls {
     pub open: u64,
     /// Times until the heads of the responses; empty if the data plane does not measure them.
     pub latency: Histogram,
-    /// Times so far of the requests that are overdue at the reading.
+    /// How long the requests that are overdue at the reading have waited so far.
     pub waiting: Histogram,
     /// Errors that the data plane cannot see.
     pub unseen: Unseen,
@@ -61,11 +62,11 @@ pub struct InstanceCalls {
     pub errors: u64,
     pub latency: Histogram,
     pub waiting: Histogram,
-    /// Whether the data plane sees none of their errors.
+    /// Whether the data plane can detect none of these calls' errors.
     pub is_unobserved: bool,
 }
 
-/// Identity of an instance. Unlike its address, it never passes to another one.
+/// Identity of an instance. Unlike its address, it is never reused by another instance.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct InstanceName {
     pub service: String,
@@ -111,7 +112,8 @@ impl InstanceName {
         Self::sole(earlier, current)
     }
 
-    /// Returns the only holder of an address at two readings. If there were two, a counter does not show whose calls it has.
+    /// Returns the only instance that had an address at two readings. `None` if there were two,
+    /// since a counter cannot tell their calls apart.
     pub fn sole(earlier: Option<Self>, current: Option<Self>) -> Option<Self> {
         match (earlier, current) {
             (Some(earlier), Some(current)) if earlier != current => None,
@@ -126,7 +128,7 @@ pub enum Source {
     /// Any client: the data plane does not tell them apart.
     #[default]
     Unknown,
-    /// Programs of this host.
+    /// Processes on this host.
     Host,
     /// A container, or another machine.
     Address {
@@ -135,7 +137,7 @@ pub enum Source {
         /// Time of its last new connection. Another container may have the address before and after.
         connected: SystemTime,
     },
-    /// Programs in the control group (version 2) with this ID.
+    /// Processes in the cgroup (v2) with this ID.
     ControlGroup(u64),
 }
 
@@ -157,11 +159,13 @@ pub enum Unit {
 pub struct Reading<'a> {
     /// Current routes.
     pub routes: &'a Routes,
-    /// Whether containers share the network of this host. Only their control groups tell them from its other programs.
+    /// Whether any containers use the host network. Only their cgroups distinguish them from other
+    /// processes on the host.
     pub has_host_network: bool,
 }
 
-/// Returns the increase of a counter since it was `earlier`. One that has fallen was reset, by a restart or by an operator.
+/// Returns the increase of a counter since it was `earlier`. A counter that has decreased was
+/// reset, by a restart or by an operator.
 pub fn increase(count: u64, earlier: u64) -> u64 {
     count.checked_sub(earlier).unwrap_or(count)
 }
@@ -177,7 +181,8 @@ impl<K> Default for Increase<K> {
 }
 
 impl<K: Ord + Clone> Increase<K> {
-    /// Returns the counters that have grown, with their increase. The first reading has none: its counts are of any age.
+    /// Returns the counters that have grown, with their increase. The first reading returns none,
+    /// since its counts may be of any age.
     pub fn advance(&mut self, counters: BTreeMap<K, u64>) -> Vec<(K, u64)> {
         let Some(before) = self.0.replace(counters) else {
             return Vec::new();

@@ -1,8 +1,9 @@
-//! Kinds of errors that a data plane cannot see. The bits travel between agents, and keep their meanings in all versions.
+//! Kinds of errors that a data plane cannot detect. The bits are sent between agents, and must keep
+//! their meanings in all versions.
 
 use serde::{Deserialize, Serialize};
 
-/// Set of such kinds.
+/// Bit set of the kinds of errors that a data plane cannot detect.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Unseen(u32);
 
@@ -21,11 +22,11 @@ const PHRASES: [&str; 10] = [
 ];
 
 impl Unseen {
-    /// No kind: all errors are seen.
+    /// The empty set: all errors are detected.
     pub const NONE: Self = Self(0);
-    /// Those that agents without this set do not count.
+    /// Errors that are not counted by older agents, which do not report this set.
     pub const OLDER_AGENT: Self = Self(1 << 0);
-    /// All errors.
+    /// The kernel data plane detects no errors at all.
     pub const KERNEL: Self = Self(1 << 1);
     pub const REFUSALS: Self = Self(1 << 2);
     pub const BUILTIN_CONTENT: Self = Self(1 << 3);

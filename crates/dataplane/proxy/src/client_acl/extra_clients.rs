@@ -1,11 +1,12 @@
-//! Further clients of private routes, which the operator names: virtual machines, or the network behind a gateway.
+//! Additional clients that the operator allows on private routes, such as virtual machines or the
+//! network behind a gateway.
 
 use std::{fmt, net::IpAddr, str::FromStr};
 
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of the name of an interface: `IFNAMSIZ` without its zero.
+/// Maximum length of an interface name: `IFNAMSIZ` without the terminating NUL.
 const NAME_BYTES_MAX: usize = 15;
 
 /// One item of the [setting](super::SETTING).
@@ -14,11 +15,11 @@ const NAME_BYTES_MAX: usize = 15;
 pub enum NamedClient {
     /// Clients with an address in this network.
     Network(IpNet),
-    /// Clients behind the interface with this name or, with a trailing `*`, this beginning of a name.
+    /// Clients behind the interface with this name. A trailing `*` matches any suffix.
     Interface(String),
 }
 
-/// The text is no valid item.
+/// Error for text that is neither a network nor an interface pattern.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} names no clients: expected ADDRESS/BITS without bits set behind them, or the name of an interface"
@@ -56,7 +57,8 @@ impl FromStr for NamedClient {
 fn is_interface_pattern(text: &str) -> bool {
     let name = text.strip_suffix('*').unwrap_or(text);
     let is_allowed = |char: char| char.is_ascii_alphanumeric() || "-._".contains(char);
-    // The kernel allows names such as `10.0.0` and `10.0.0.0-9`, but they are mistaken networks.
+    // The kernel allows interface names such as `10.0.0` and `10.0.0.0-9`, but here they are
+    // mistyped networks.
     let has_letter = name.contains(|char: char| char.is_ascii_alphabetic());
     text == "*" || (has_letter && name.len() <= NAME_BYTES_MAX && name.chars().all(is_allowed))
 }

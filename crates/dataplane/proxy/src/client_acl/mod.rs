@@ -1,13 +1,15 @@
 //! Access control for private routes: only this host, its containers, and the [`NamedClient`]s.
 //!
-//! Any machine of the network can route the bind address through this host, and would reach unpublished ports and
-//! tunnels without a key. The check is in the proxy and not in a firewall, which needs a privilege and is flushed by other
-//! programs. The proxy asks the kernel and not the agent: it outlives the agent, and a new network of containers must work
-//! at once.
+//! Without this check, any machine on the network could route the bind address through this host,
+//! and reach unpublished ports and tunnels without a key. The check is in the proxy because a
+//! firewall needs a privilege and gets flushed by other programs. The proxy queries the kernel
+//! rather than the agent, because it outlives the agent, and a new container network must work
+//! immediately.
 //!
-//! [`rules`] decides, [`route_cache`] keeps the kernel's answers for a moment, and a [`Gate`] has the state of one port.
+//! [`rules`] decides, [`route_cache`] briefly caches the kernel's responses, and a [`Gate`] holds
+//! the state of one port.
 //!
-//! If the kernel cannot be asked, the client is refused.
+//! If the kernel query fails, the client is refused.
 
 mod extra_clients;
 mod port_gate;
@@ -27,7 +29,7 @@ pub use self::{
     rules::{Arrival, ClientAddress},
 };
 
-/// The setting that names further clients.
+/// The environment variable that lists additional allowed clients.
 pub const SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
 
 /// Decides which clients the private routes of one proxy accept.
@@ -35,7 +37,7 @@ pub const SETTING: &str = "SIDECAR_PRIVATE_CLIENTS";
 pub struct ClientAcl {
     named: Vec<NamedClient>,
     topology: Mutex<Topology<System>>,
-    /// Failures to ask the kernel, for the log.
+    /// Rate-limits the warning about failed kernel queries.
     failure: Mutex<RepeatedFailure>,
 }
 
@@ -49,8 +51,8 @@ impl ClientAcl {
         }
     }
 
-    /// Returns whether a client is admitted. `host` is the address of this host in the cluster. If the kernel cannot be
-    /// asked, the client is refused, and the next call asks again.
+    /// Returns whether a client is admitted. `host` is the address of this host in the cluster. If
+    /// the kernel query fails, the client is refused, and the next call queries again.
     pub fn admits(&self, client: ClientAddress, host: Option<IpAddr>) -> bool {
         let now = Instant::now();
         let mut topology = lock(&self.topology);

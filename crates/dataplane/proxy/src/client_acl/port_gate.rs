@@ -21,13 +21,14 @@ const CLIENTS_MAX: usize = 8;
 pub struct Gate {
     is_private: AtomicBool,
     refused: AtomicU64,
-    /// Without duplicates, the latest last.
+    /// The most recently refused clients, without duplicates, the latest last.
     refused_clients: Mutex<Vec<IpAddr>>,
 }
 
 impl Gate {
-    /// Follows a route, whose endpoints `replace_endpoints` puts in force. The gate is private for as long as a private
-    /// endpoint can be selected, so callers ask [`Self::is_private`] after their selection.
+    /// Applies a route's privacy, and calls `replace_endpoints` to install its endpoints. The gate
+    /// is private for as long as a private endpoint can be selected, so callers must check
+    /// [`Self::is_private`] after selecting.
     pub fn follow(&self, is_private: bool, replace_endpoints: impl FnOnce()) {
         self.is_private.fetch_or(is_private, Release);
         replace_endpoints();

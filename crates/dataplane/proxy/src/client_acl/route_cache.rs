@@ -1,6 +1,7 @@
-//! The kernel's answers about routes and interfaces, kept for a moment. Failures are not kept.
+//! Short-lived cache of the kernel's routes and interfaces. Failures are not cached.
 //!
-//! Nothing new waits for the end of that moment: a new container has a new address, and a new network a new index.
+//! The cache never delays anything new: a new container has a new address, and a new network a new
+//! interface index.
 
 use std::{
     collections::HashMap,
@@ -11,12 +12,12 @@ use std::{
 
 use net::interfaces::{self, Interface, NextHop};
 
-/// Time after which all answers are forgotten.
+/// Time after which the whole cache is cleared.
 pub(super) const LIFETIME: Duration = Duration::from_secs(2);
-/// Maximum number of known ways. Further ones are asked for each time.
+/// Maximum number of cached next hops. Further addresses are looked up every time.
 pub(super) const WAYS_MAX: usize = 4096;
 
-/// Source of the answers.
+/// Source of routes and interfaces, so that tests can replace the kernel.
 pub(super) trait Kernel {
     fn way_to(&mut self, address: SocketAddr) -> io::Result<NextHop>;
 
@@ -43,7 +44,7 @@ impl Kernel for System {
     }
 }
 
-/// The part of an interface that decides about its clients.
+/// The properties of an interface that determine whether its clients are admitted.
 #[derive(Debug)]
 pub(super) struct ClientInterface {
     pub(super) name: String,
@@ -51,15 +52,15 @@ pub(super) struct ClientInterface {
     pub(super) leads_to_containers: bool,
 }
 
-/// Recent answers of a kernel.
+/// Cache of the kernel's recent responses about routes and interfaces.
 #[derive(Debug)]
 pub(super) struct Topology<K> {
     pub(super) kernel: K,
-    /// No answer is older than this.
+    /// When the cache was last cleared.
     since: Option<Instant>,
-    /// By address with the port 0. The scope of a link-local address is part of it.
+    /// Next hops, keyed by address with port 0. The key includes the scope of a link-local address.
     ways: HashMap<SocketAddr, NextHop>,
-    /// By index.
+    /// Interfaces by index.
     interfaces: HashMap<u32, ClientInterface>,
 }
 
@@ -73,7 +74,7 @@ impl<K: Kernel> Topology<K> {
         }
     }
 
-    /// Forgets the answers if their time is over.
+    /// Clears the cache if it has expired.
     pub(super) fn forget_stale(&mut self, now: Instant) {
         let is_fresh = |since| now.saturating_duration_since(since) < LIFETIME;
         if self.since.is_some_and(is_fresh) {
@@ -110,8 +111,8 @@ impl<K: Kernel> Topology<K> {
     }
 }
 
-/// Leaves out bridges without a port, so that the kernel is asked again when they have a client: only their first port
-/// shows what they are for.
+/// Indexes the interfaces. Omits bridges without a port, so that the kernel is queried again once
+/// they have a client: only their first port shows what they are for.
 fn client_interfaces(all: &[Interface], host: Option<IpAddr>) -> HashMap<u32, ClientInterface> {
     let is_decided = |interface: &&Interface| {
         interface.kind != "bridge" || interfaces::ports(interface, all).next().is_some()

@@ -1,7 +1,8 @@
-//! Which clients are admitted. Pure, except for the questions to a [`Topology`].
+//! Rules for which clients are admitted. No I/O, except for the queries to a [`Topology`].
 //!
-//! A TCP client has received the answer to its SYN, so it is where the route to its address leads. The source of a
-//! datagram proves nothing: it must also fit the interface at which the datagram has arrived.
+//! A TCP client has received the SYN-ACK, so it really is where the route to its address leads. A
+//! datagram's source can be spoofed, so it must also match the interface on which the datagram
+//! arrived.
 
 use std::{
     io,
@@ -24,7 +25,7 @@ pub struct ClientAddress {
     pub arrival: Option<Arrival>,
 }
 
-/// Place at which a datagram has reached this host.
+/// The interface and destination address at which a datagram reached this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Arrival {
     /// Index of the interface.
@@ -34,13 +35,13 @@ pub struct Arrival {
 }
 
 impl ClientAddress {
-    /// Source address; that of IPv4 also if the socket is one of IPv6.
+    /// Returns the source IP, with an IPv4-mapped address converted to IPv4.
     pub fn ip(self) -> IpAddr {
         self.address.ip().to_canonical()
     }
 
-    /// Returns whether this is a program of the host, as far as that is plain without a system call. Most clients of the
-    /// address `bind` are.
+    /// Returns whether the client is a process on this host, as far as that can be told without a
+    /// system call. Most clients of the address `bind` are.
     pub fn is_plainly_own(self, bind: IpAddr) -> bool {
         let ip = self.ip();
         let is_own = ip == bind || ip.is_loopback();
@@ -51,7 +52,7 @@ impl ClientAddress {
 /// Returns whether a client is admitted. `host` is the address of this host in the cluster.
 ///
 /// # Errors
-/// When the kernel cannot be asked.
+/// When a kernel query fails.
 pub(super) fn admits(
     client: ClientAddress,
     named: &[NamedClient],
@@ -85,19 +86,22 @@ impl<K: Kernel> Rules<'_, K> {
         match self.way()? {
             NextHop::Own => Ok(true),
             NextHop::Direct(index) => Ok(self.leads_to_containers(index)? || self.is_named(index)?),
-            // Behind a router are other machines, even if the router is a container, such as the server of a VPN.
+            // Clients behind a router are other machines, even if the router is a container, such
+            // as a VPN server.
             NextHop::Routed(index) => self.is_named(index),
             NextHop::Unknown => Ok(false),
         }
     }
 
-    /// The interface comes first, so that a flood with many sources costs few questions to the kernel.
+    /// Checks the interface before the source address, so that a flood from many sources causes few
+    /// kernel queries.
     fn admits_datagram(&mut self, arrival: Arrival) -> io::Result<bool> {
         let index = arrival.interface;
         if index == LOOPBACK || self.is_named(index)? {
             return Ok(true);
         }
-        // The way back may differ: Cilium receives at the interface of the pod, and sends through a common one.
+        // The return path may use another interface: Cilium receives on the pod's interface, and
+        // sends through a shared one.
         if self.leads_to_containers(index)? {
             return self.admits_address();
         }

@@ -1,4 +1,4 @@
-//! Tests of the rules and of the kept answers, with a made-up host.
+//! Tests of the rules and of the route cache, with a fake kernel.
 
 use std::{io, net::SocketAddr};
 
@@ -21,7 +21,7 @@ const PODS: u32 = 8;
 #[derive(Debug)]
 struct MadeUp {
     interfaces: Vec<Interface>,
-    /// The first route that fits applies.
+    /// The first matching route applies.
     routes: Vec<(&'static str, NextHop)>,
     is_broken: bool,
     questions: usize,

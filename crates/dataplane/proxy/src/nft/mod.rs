@@ -1,5 +1,5 @@
-//! Tables of nf_tables for the ports of the built-in proxy: `redirects` and `steering_guard` have one each. [`net::linux::nft`]
-//! encodes and keeps them.
+//! nftables tables for the ports of the built-in proxy: `redirects` and `steering_guard` have one
+//! each. [`net::linux::nft`] encodes and maintains them.
 
 pub(crate) mod redirects;
 mod steering_guard;

@@ -1,15 +1,16 @@
-//! Table of the built-in proxy's ports. It leads each port of the bind address to the number of its socket.
+//! nftables table that redirects (DNAT) each port of the bind address to the port number of the
+//! built-in proxy's socket.
 //!
-//! Docker and Podman translate connections to a port that they publish, those to the bind address included. The chains
-//! here come before theirs, and the first translation counts. So a steered port is led to its own number: that changes
-//! no packet, and its connections survive the loss of the table.
+//! Docker and Podman apply DNAT to connections to a port that they publish, including those to the
+//! bind address. These chains run before theirs, and the first NAT rule wins. So a steered port is
+//! redirected to itself: that changes no packet, and its connections survive the loss of the table.
 //!
-//! The table starts connection tracking. It is therefore made only when a port needs it, or when other programs translate
-//! addresses anyway. It then stays until the proxy ends: the kernel translates open connections only while some table has
-//! chains for that.
+//! The table turns on connection tracking. It is therefore created only when a port needs it, or
+//! when other programs use NAT anyway. It then stays until the proxy exits, because the kernel
+//! translates open connections only while some table has NAT chains.
 //!
-//! When connection tracking begins or is flushed, the kernel takes the next packet of each open connection for its first.
-//! So TCP packets with an acknowledgement keep their destination.
+//! When connection tracking starts or is flushed, the kernel treats the next packet of each open
+//! connection as its first. So a rule keeps the destination of TCP packets that have ACK set.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -48,7 +49,7 @@ const PRIORITY: i32 = -105;
 const LEGACY_TABLES: [&str; 2] = ["/proc/net/ip_tables_names", "/proc/net/ip6_tables_names"];
 const UNTRACKED: &str = "connection tracking ignores the loopback interface, or its table is full";
 
-/// Numbers of the sockets, by port.
+/// For each ServicePort, the port number of its socket.
 type Targets = BTreeMap<PortKey, u16>;
 
 /// The table of one proxy, and its [`Guard`].
@@ -59,19 +60,21 @@ pub(crate) struct Redirects {
     table: KeptTable,
     guard: Guard,
     targets: Arc<Targets>,
-    /// Whether there has to be a table.
+    /// Whether the nftables table has to exist.
     is_wanted: bool,
     /// Last redirection of each UDP port, beginning with those of a predecessor.
     last_udp: Targets,
     fault: Option<String>,
-    /// Present once there have been ports, and with the privilege.
+    /// Subscription to nftables changes. Present once there have been ports, if the process has the
+    /// privilege.
     changes: Option<Changes>,
     /// Input of [`sweep_flows`], once there has been a UDP port.
     sweeps_tx: Option<watch::Sender<Arc<Targets>>>,
 }
 
 impl Redirects {
-    /// Creates a value without ports. The table of a predecessor stays as it is until the first ports are set.
+    /// Creates the redirects without any ports. A previous proxy's table stays unchanged until the
+    /// first ports are set.
     pub(crate) fn new(bind: IpAddr, gossip_port: u16) -> Self {
         let name = name(gossip_port);
         let inherited = read_targets(&name).unwrap_or_default();
@@ -90,13 +93,13 @@ impl Redirects {
         }
     }
 
-    /// Returns the number to which a UDP port was last redirected.
+    /// Returns the port number to which a UDP port was last redirected.
     pub(crate) fn last_target(&self, port: PortKey) -> Option<u16> {
         self.last_udp.get(&port).copied()
     }
 
-    /// Leads these ports, and no others, to their targets. Unless the table `is_required`, it is only made beside the
-    /// translations of other programs. The [`Guard`] gets the `steered` ports.
+    /// Redirects exactly these ports to their targets. Unless the table `is_required`, it is
+    /// created only if other programs use NAT too. The [`Guard`] gets the `steered` ports.
     pub(crate) fn set(&mut self, targets: Targets, steered: BTreeSet<u16>, is_required: bool) {
         let has_udp_changed = !udp(&targets).eq(udp(&self.targets));
         self.last_udp.extend(udp_redirections(&targets));
@@ -113,7 +116,7 @@ impl Redirects {
         }
     }
 
-    /// Makes the table when it becomes necessary, and repairs it after changes by other programs.
+    /// Creates the table when it becomes necessary, and repairs it after changes by other programs.
     pub(crate) fn check(&mut self) {
         self.guard.check();
         if self.is_wanted {
@@ -123,8 +126,8 @@ impl Redirects {
         }
     }
 
-    /// Waits until a program has changed nf_tables. Until the next check, Docker may get the clients of published
-    /// numbers. Cancel safe.
+    /// Waits until a program has changed nf_tables. Until the next check, Docker may get the
+    /// clients of published ports. Cancel safe.
     pub(crate) async fn firewall_changed(&mut self) {
         match &mut self.changes {
             Some(changes) => changes.next().await,
@@ -132,10 +135,10 @@ impl Redirects {
         }
     }
 
-    /// Gives the table the current targets. It is kept from then on.
+    /// Writes the current targets to the table, which is maintained from then on.
     fn write_table(&mut self) {
         self.is_wanted = true;
-        // The repair tries again after a failure, and reports it.
+        // Errors are ignored here: `repair` tries again and reports them.
         let _ = self.table.update(Some(self.elements()));
         self.repair();
     }
@@ -143,7 +146,7 @@ impl Redirects {
     fn repair(&mut self) {
         let rebuilt = self.table.restore();
         if matches!(rebuilt, Ok(true)) {
-            // Senders have had no translation meanwhile, or another one.
+            // While the table was missing, UDP senders got no NAT entry or a different one.
             self.sweep();
         }
         let mut targets = self.targets.iter();
@@ -162,7 +165,8 @@ impl Redirects {
         self.fault.clone()
     }
 
-    /// Ends all redirections, unless a successor has replaced them. UDP senders then follow the table as it is.
+    /// Removes all redirects, unless the next proxy has replaced them. Stale UDP conntrack entries
+    /// are deleted, so that senders follow the resulting table.
     pub(crate) async fn release(&mut self) {
         self.sweeps_tx = None;
         self.changes = None;
@@ -185,7 +189,8 @@ impl Redirects {
         }
     }
 
-    /// Whether there is a chain that translates addresses: one of this table, or one that could take its ports.
+    /// Returns whether a NAT chain exists: either in this table, or in another one that could take
+    /// this table's ports.
     fn is_needed_now(&self) -> bool {
         let tables = tables_with_chain("nat");
         // The table of a predecessor, whose connections may need it, or one that a firewall has restored from a file.
@@ -200,8 +205,8 @@ impl Redirects {
             && (tables.iter().any(is_foreign) || LEGACY_TABLES.into_iter().any(has_legacy_table))
     }
 
-    /// Returns the targets that the table has. A UDP socket at its own number keeps containers from publishing that, and so
-    /// needs no protection.
+    /// Returns the targets that belong in the table. A UDP socket that is bound to its own port is
+    /// omitted: it keeps containers from publishing that port, and so needs no protection.
     fn listed(&self) -> impl Iterator<Item = (&PortKey, &u16)> {
         self.targets
             .iter()
@@ -221,7 +226,7 @@ impl Redirects {
         elements
     }
 
-    /// Has the tracking entries of UDP senders deleted that do not lead to the targets.
+    /// Requests the deletion of UDP conntrack entries that do not lead to the targets.
     fn sweep(&mut self) {
         if self.sweeps_tx.is_none() && udp(&self.targets).next().is_some() {
             let (sweeps_tx, sweeps_rx) = watch::channel(Arc::default());
@@ -250,7 +255,8 @@ pub fn can_redirect(bind: IpAddr, gossip_port: u16) -> bool {
         .is_ok()
 }
 
-/// Removes the tables that no proxy keeps: those of a killed one, or those that a firewall has restored from a file.
+/// Removes the tables that no proxy maintains: those of a killed proxy, or those that a firewall
+/// has restored from a file.
 pub fn remove_abandoned(gossip_port: u16) {
     for (name, chain_type) in [
         (name(gossip_port), "nat"),
@@ -273,12 +279,13 @@ fn udp(targets: &Targets) -> impl Iterator<Item = (PortKey, u16)> {
     targets.filter(|((protocol, _), _)| *protocol == Protocol::Udp)
 }
 
-/// Returns the UDP ports that have a socket with another number.
+/// Returns the UDP ports whose socket is bound to a different port number.
 fn udp_redirections(targets: &Targets) -> impl Iterator<Item = (PortKey, u16)> {
     udp(targets).filter(|((_, port), target)| ![0, *port].contains(target))
 }
 
-/// Runs one sweep at a time, each for the newest targets. It reads all connections of the host.
+/// Deletes stale conntrack entries whenever the targets change. Runs one sweep at a time, for the
+/// newest targets, since a sweep reads all connections of the host.
 async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<Targets>>) {
     while targets_rx.changed().await.is_ok() {
         let targets = targets_rx.borrow_and_update().clone();
@@ -286,8 +293,9 @@ async fn sweep_flows(bind: IpAddr, mut targets_rx: watch::Receiver<Arc<Targets>>
     }
 }
 
-/// Deletes the tracking entries of UDP senders whose datagrams do not go to the target of their port. The kernel asks the
-/// table only for the first datagram, and a steady sender would keep its entry for ever.
+/// Deletes the conntrack entries of UDP senders whose datagrams do not go to the target of their
+/// port. The kernel consults the table only for the first datagram, and a steady sender would keep
+/// its entry forever.
 fn forget_stale_flows(bind: IpAddr, targets: &Targets) {
     let is_stale = |flow: &conntrack::Connection| {
         let (requested, reached) = (flow.original.1, flow.translated.1);

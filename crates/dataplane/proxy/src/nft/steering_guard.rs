@@ -1,11 +1,13 @@
 //! Table that refuses the clients of steered ports while no proxy steers them.
 //!
-//! Steering ends with the proxy's process: after a crash, or while its container restarts. A program that listens at the
-//! number on all addresses, such as Docker's for a published port, would then get the clients of the service, and keep
-//! them. This table outlives the process. It needs no connection tracking, and lets sockets at the bind address itself
-//! have their clients, so a leftover harms no other proxy.
+//! Steering stops when the proxy's process exits: after a crash, or while its container restarts. A
+//! process that listens on the same port on all addresses, such as Docker's for a published port,
+//! would then get the service's clients, and keep them. This table outlives the proxy. It needs no
+//! connection tracking and does not affect sockets on the bind address itself, so a leftover table
+//! harms no other proxy.
 //!
-//! Its two chains see every packet of the host, and one costs the proxy 2 %. So it exists only while a port has such a program.
+//! Its two chains see every packet of the host, and one chain costs the proxy 2 %. So the table
+//! exists only while such a process listens on a steered port.
 
 use std::{
     collections::BTreeSet,
@@ -33,13 +35,14 @@ const INPUT: &str = "input";
 /// Minimum time between two searches for the listeners of other programs.
 const SEARCH_PAUSE: Duration = Duration::from_millis(500);
 
-/// The table of one proxy.
+/// The nftables table that guards the steered ports of one proxy.
 #[derive(Debug)]
 pub(super) struct Guard {
-    /// `None` if the kernel has refused it. Steering works without it.
+    /// `None` if the kernel has rejected the table. Steering works without it.
     table: Option<KeptTable>,
     steered: BTreeSet<u16>,
-    /// Steered ports at whose number another program has listened. It may only be restarting.
+    /// Steered ports on which another process has listened. They stay guarded, since that process
+    /// may just be restarting.
     contested: BTreeSet<u16>,
     next_search: Instant,
 }
@@ -113,8 +116,9 @@ fn fill(ruleset: &Ruleset, batch: &mut Batch) {
         rule.payload(TRANSPORT_HEADER, TCP_FLAGS, 1).has(SYN);
         rule.protocol_and_port().is_in(SET);
     };
-    // A client may use the port of an earlier one again. The rule below would then find that connection's socket in TIME_WAIT
-    // and let the SYN pass, which TCP gives to the listener. So this rule removes such a socket first.
+    // A client may reuse the source port of an earlier one. The input rule below would then find
+    // that connection's socket in TIME_WAIT and let the SYN pass, and TCP would hand it to the
+    // listener. So this rule removes such a socket first.
     ruleset.add_chain(batch, PREROUTING, "filter", PRE_ROUTING, 0);
     ruleset.add_rule(batch, PREROUTING, &comment, &|rule| {
         let (offset, length) = ruleset.destination_field();
@@ -125,7 +129,8 @@ fn fill(ruleset: &Ruleset, batch: &mut Batch) {
     ruleset.add_chain(batch, INPUT, "filter", LOCAL_IN, 0);
     ruleset.add_rule(batch, INPUT, &comment, &|rule| {
         match_new_connection(rule);
-        // The kernel asks the steering program for this socket, too.
+        // This socket lookup also consults the steering program, so it finds a wildcard socket only
+        // while no proxy steers.
         rule.is_for_wildcard_socket().reset();
     });
 }

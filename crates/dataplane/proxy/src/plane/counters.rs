@@ -12,11 +12,13 @@ use crate::{
 
 /// Source of the counts of one data plane.
 pub trait Counters: Debug + Send + Sync {
-    /// Adds its counters by endpoint to the traffic, within 2 s. Those that a status contains need no reading.
+    /// Adds the data plane's per-endpoint counters to the traffic, within 2 s. Not needed for
+    /// counters that its status already contains.
     fn count<'a>(&'a self, _routes: &'a Routes, _traffic: &'a mut Traffic) -> BoxFuture<'a, ()> {
         Box::pin(async {})
     }
 
-    /// Returns its calls since the last reading, or the reason why it cannot, within 2 s. It has one reader.
+    /// Returns the calls since the last reading, or an error message, within 2 s. There must be
+    /// only one reader.
     fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>>;
 }

@@ -3,9 +3,10 @@
 //! A data plane implements [`Plane`], and the agent passes it to [`Planes::drive`]. Readiness, confirmations of routes,
 //! the API and the page read its [`Report`] and need no knowledge of its kind.
 //!
-//! Data planes that share the ports of a host run side by side, such as the kernel and the built-in proxy. Each gets
-//! all views and selects its routes. Each has its own task, so a slow reload of HAProxy delays no UDP route. A host
-//! serves the oldest routes that one of them reports.
+//! Data planes that share the ports of a host run side by side, such as the kernel and the built-in
+//! proxy. Each gets all views and selects its routes. Each has its own task, so a slow reload of
+//! HAProxy delays no UDP route. The host counts as serving the oldest routes that any of them
+//! reports.
 
 mod counters;
 mod predecessor;
@@ -35,7 +36,7 @@ pub type NextCheck = Option<Instant>;
 
 /// A data plane. The loop calls one method at a time, lets it complete, and then publishes the report.
 pub trait Plane: Send + 'static {
-    /// Key of its report, and part of its problems.
+    /// Name of the data plane. It keys its report and appears in its problems.
     const NAME: &'static str;
 
     /// Brings the data plane to the newest view, whose routes may be unchanged. The routes of an earlier agent stay in
@@ -46,7 +47,8 @@ pub trait Plane: Send + 'static {
     /// when there may be no view yet.
     fn check(&mut self) -> impl Future<Output = NextCheck> + Send;
 
-    /// Ends the control of the data plane. Unless this host is `leaving` the cluster, the next agent takes over.
+    /// Stops controlling the data plane. Unless this host is `leaving` the cluster, the next agent
+    /// takes over.
     fn end(self, leaving: bool) -> impl Future<Output = ()> + Send;
 
     /// Returns the current state.
@@ -71,9 +73,9 @@ pub trait Plane: Send + 'static {
 /// Timing of the loop for one data plane.
 #[derive(Debug)]
 pub struct Schedule {
-    /// Pause between checks; 1 s.
+    /// Interval between checks; 1 s.
     pub interval: Duration,
-    /// Pauses between checks while the report has a problem; from 200 ms to 1 s.
+    /// Backoff between checks while the report has a problem; from 200 ms to 1 s.
     pub retries: Backoff,
     /// Whether views and checks continue while this host announces its departure; true.
     pub follows_departure: bool,
@@ -103,7 +105,8 @@ pub struct Planes {
     pub leaving: CancellationToken,
     /// Ends the loops.
     pub shutdown: CancellationToken,
-    /// Whether the problems of the data planes go to the register of this process. A worker leaves that to its agent.
+    /// Whether the problems of the data planes go to this process's problem register. A worker
+    /// process leaves that to its agent.
     pub reports_problems: bool,
 }
 
@@ -162,7 +165,7 @@ impl Planes {
             if let Some(requested) = requested {
                 due = due.min(requested);
             }
-            // Outside of the selection, so that constant changes cannot delay a check.
+            // Outside the `select!`, so that constant changes cannot delay a check.
             if due <= Instant::now() {
                 let requested = plane.check().await;
                 let has_failed = self.publish(&plane, &mut reporter);
@@ -195,7 +198,8 @@ impl Planes {
                     .chain(report.detail.problems()),
             );
         }
-        // Each time, since the counters may be new ones, as after the restart of a worker.
+        // Register every time, since the counters may have been replaced, as after the restart of a
+        // worker.
         self.reports.register(P::NAME, plane.counters());
         self.reports.publish(P::NAME, report);
         has_failed

@@ -7,15 +7,16 @@ use routes::Intake;
 /// The built-in proxy that an earlier agent has left.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub enum Predecessor {
-    /// There is none.
+    /// No earlier proxy is running.
     #[default]
     Absent,
-    /// It runs, and keeps these TCP ports until the other data plane serves them.
+    /// The earlier proxy is running, and keeps these TCP ports until another data plane serves
+    /// them.
     Running(BTreeMap<u16, Intake>),
 }
 
 impl Predecessor {
-    /// Returns the way in which it serves a port, if it still has to.
+    /// Returns the interception mode in which the earlier proxy serves a port, if it still has to.
     pub fn lent(&self, port: u16) -> Option<Intake> {
         match self {
             Self::Absent => None,

@@ -87,7 +87,8 @@ pub struct Served {
     pub missing_ports: BTreeSet<PortKey>,
     /// Instances of these routes that are not served, by host and ID.
     pub missing_instances: BTreeSet<(String, String)>,
-    /// Whether the proxy is a program of the operator that has not connected. The agent is ready without it.
+    /// Whether the proxy is run by the operator and has not connected yet. The agent is ready
+    /// without it.
     pub is_absent: bool,
 }
 
@@ -133,7 +134,7 @@ impl Reports {
         let holds_for_all = |reports: &BTreeMap<&'static str, Report>| {
             reports.iter().all(|(name, report)| holds(name, report))
         };
-        // Fails only without a sender, and this value is one.
+        // Fails only if the sender is dropped, and `self` holds it.
         drop(self.subscribe().wait_for(holds_for_all).await);
     }
 

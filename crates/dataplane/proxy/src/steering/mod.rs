@@ -1,10 +1,11 @@
-//! Steering of TCP connections: the BPF program of `program.c` gives connections for a service port to a socket that does
-//! not have its number. So programs and containers of this host can always listen there, and no packet is translated.
+//! Steering of TCP connections: the BPF program in `program.c` hands connections for a service port
+//! to a socket that is bound to a different port. So processes and containers on this host can
+//! always listen on that port number, and no packet needs NAT.
 //!
 //! The program is attached for as long as the [`Steering`] lives, and ends with its process. Nothing is pinned.
 //!
-//! All sockets share one number, which the system chooses. Each still has its own listen queue, so a busy service delays no
-//! other.
+//! All sockets share one port number, which the kernel chooses. Each still has its own listen
+//! queue, so a busy service delays no other.
 //!
 //! Source: `Documentation/bpf/prog_sk_lookup.rst` of Linux, which has it since 5.9.
 
@@ -39,8 +40,8 @@ const WORD_BITS: u16 = 64;
 
 /// Returns whether this process may steer the connections for `bind`.
 ///
-/// The address has to serve nothing else. At an address that programs of this host use, a service port 22 would take the
-/// connections of its sshd.
+/// The address must be dedicated to services. On an address that other processes of this host use,
+/// a service port 22 would take the connections of sshd.
 pub fn can_steer(bind: IpAddr) -> bool {
     let is_for_services = !bind.is_loopback() && is_on_loopback(bind);
     let effective = capabilities(None).map_or(CapabilitySet::empty(), |sets| sets.effective);
@@ -57,7 +58,7 @@ pub(crate) struct Steering {
     refused_ports: BTreeSet<u16>,
     /// Address of all listeners.
     address: SocketAddr,
-    /// Keeps other programs from that address while there is no listener.
+    /// Reserves that address while there is no listener.
     _reservation: Socket,
     markers: Markers,
 }
@@ -73,8 +74,8 @@ impl fmt::Debug for Steering {
 impl Steering {
     /// Attaches the program to this network namespace, without ports.
     pub(crate) fn attach(bind: IpAddr) -> Result<Self, KernelError> {
-        // The loader parses all types of the kernel, 20 MB in small pieces. A thread of its own has its own heap, so the
-        // holes do not scatter the memory of requests.
+        // The loader parses all kernel types (BTF), 20 MB in small allocations. A separate thread
+        // has its own heap, so this does not fragment the memory used for requests.
         std::thread::scope(|scope| {
             let loader = std::thread::Builder::new().spawn_scoped(scope, || Self::load(bind))?;
             let loaded = loader.join();
@@ -114,7 +115,8 @@ impl Steering {
     /// Opens a socket that gets the connections for `port`.
     pub(crate) fn listen(&mut self, port: u16, backlog: i32) -> io::Result<TcpListener> {
         let socket = sharing_socket(self.address)?;
-        // Accepted connections inherit this option. With it, they keep no server from their number.
+        // Accepted connections inherit `SO_REUSEADDR`, so they do not keep a server from binding
+        // their port number.
         socket.set_reuse_address(true)?;
         socket.listen(backlog)?;
         socket.set_nonblocking(true)?;
@@ -131,7 +133,7 @@ impl Steering {
         self.markers.remove(port);
     }
 
-    /// Gives the ports their [`pasta_markers`], as far as they need and can have them.
+    /// Binds the [`pasta_markers`] of the ports, where they are needed and possible.
     pub(crate) fn mark(&mut self) {
         self.markers.bind_missing(self.address.ip());
     }
@@ -141,8 +143,8 @@ impl Steering {
         self.markers.len()
     }
 
-    /// Refuses connections for exactly these ports, unless they have a socket. Otherwise they would reach a program that
-    /// listens at the number.
+    /// Refuses connections for exactly these ports, unless they have a socket. Otherwise they would
+    /// reach any process that listens on the same port number.
     pub(crate) fn refuse(&mut self, ports: BTreeSet<u16>) -> io::Result<()> {
         let changed = self.refused_ports.symmetric_difference(&ports);
         let words: BTreeSet<u16> = changed.map(|port| port / WORD_BITS).collect();
@@ -159,7 +161,8 @@ impl Steering {
     }
 }
 
-/// Returns a TCP socket at an address that further sockets of this user may have.
+/// Returns a TCP socket that is bound with `SO_REUSEPORT`, so that other sockets of this user can
+/// share the address.
 fn sharing_socket(address: SocketAddr) -> io::Result<Socket> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     socket.set_reuse_port(true)?;

@@ -1,8 +1,10 @@
-//! Sockets that are bound to steered ports and do not listen, for containers whose network is pasta's.
+//! Marker sockets, which are bound to steered ports but do not listen, for containers that use
+//! pasta networking.
 //!
-//! Before it connects to an address of its host, an older pasta, such as that of Debian 12, binds that address and port. If
-//! that succeeds, it concludes that no server is there, and gives up. A marker makes that attempt fail. Servers can still
-//! listen at the number if they set `SO_REUSEADDR`, as nearly all do. For the others, hosts without pasta get no markers.
+//! Before it connects to an address of its host, an older pasta, such as that of Debian 12, tries
+//! to bind that address and port. If that succeeds, it concludes that no server is there, and gives
+//! up. A marker makes that bind fail. Servers can still listen on the port if they set
+//! `SO_REUSEADDR`, as nearly all do. For the sake of the rest, hosts without pasta get no markers.
 
 use std::{
     collections::BTreeMap,
@@ -19,7 +21,7 @@ const PASTA: [&str; 2] = ["/usr/bin/pasta", "/usr/local/bin/pasta"];
 #[derive(Debug, Default)]
 pub(super) struct Markers {
     by_port: BTreeMap<u16, Option<Socket>>,
-    /// Whether some are missing for lack of file descriptors.
+    /// Whether some markers are missing for lack of file descriptors.
     is_short: bool,
 }
 
@@ -37,12 +39,13 @@ impl Markers {
         self.by_port.values().flatten().count()
     }
 
-    /// Binds the missing markers. That fails while a server has the number, which has the same effect on pasta.
+    /// Binds the missing markers. That fails while a server has the port, which has the same effect
+    /// on pasta.
     pub(super) fn bind_missing(&mut self, bind: IpAddr) {
         if !PASTA.iter().any(|path| Path::new(path).exists()) {
             return;
         }
-        // Each port has a listener too, and clients need the rest.
+        // Each port also has a listener, and a quarter of the descriptors is left for clients.
         let room = (sys::process::descriptors::limit() / 4 * 3).saturating_sub(self.by_port.len());
         let is_short = self.by_port.len() > room;
         if is_short && !self.is_short {

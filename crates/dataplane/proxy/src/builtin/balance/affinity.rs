@@ -1,4 +1,4 @@
-//! The instance that a client of a sticky route belongs to. Pure.
+//! Session affinity: maps a client of a sticky route to its instance. No I/O.
 //!
 //! No host remembers anything: a cookie names the instance, or weighted rendezvous hashing chooses it. Hosts of different
 //! versions must agree, and browsers keep cookies, so the hashes and the cookie's format must never change.
@@ -12,7 +12,7 @@ use xxhash_rust::xxh3::xxh3_64;
 /// Length of a token in the proxy's cookie, in hexadecimal digits.
 const TOKEN_DIGITS: usize = 16;
 
-/// The wish of one client.
+/// The instance that a client should be sent to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(in crate::builtin) enum Affinity {
     /// The instance with this token.
@@ -21,7 +21,7 @@ pub(in crate::builtin) enum Affinity {
     Key(u64),
 }
 
-/// The label `Sticky` of one route.
+/// Sticky-session settings of one route, from the label `Sticky`.
 #[derive(Debug)]
 pub(in crate::builtin) struct Stickiness {
     kind: Sticky,
@@ -65,7 +65,8 @@ impl Stickiness {
         (self.kind == Sticky::Client).then(|| Affinity::Key(xxh3_64(client.to_string().as_bytes())))
     }
 
-    /// Returns `None` for a request without the cookie or field, which any instance may get.
+    /// Returns the affinity of a request; `None` if it lacks the cookie or header, so that any
+    /// instance may serve it.
     pub(in crate::builtin) fn of_request(
         &self,
         fields: &(impl RequestFields + ?Sized),
@@ -77,7 +78,8 @@ impl Stickiness {
             }
             Sticky::Cookie(name) => cookie(fields, name)?,
             Sticky::Header(name) => fields.values(name).next()?,
-            // The proxy has appended its own client. Behind a reverse proxy, the user comes first.
+            // This proxy has appended its direct client to the list. Behind a reverse proxy, the
+            // first entry is the end user.
             Sticky::Client => without_port(
                 fields
                     .values("x-forwarded-for")
@@ -104,7 +106,7 @@ impl Stickiness {
 
     /// Returns the value of `Set-Cookie` for the instance with this token.
     pub(in crate::builtin) fn cookie_for(&self, token: u64, attributes: &str) -> String {
-        // `format!` would grow the text several times.
+        // Preallocated, since `format!` would grow the string several times.
         let mut cookie =
             String::with_capacity(self.cookie.len() + "=".len() + TOKEN_DIGITS + attributes.len());
         let _ = write!(
@@ -125,7 +127,8 @@ fn cookie<'a>(fields: &'a (impl RequestFields + ?Sized), name: &str) -> Option<&
     })
 }
 
-/// Splits like the method of slices, which compares one byte at a time and is too slow for the head of a browser.
+/// Like `slice::split`, but uses `memchr`: comparing one byte at a time is too slow for a browser's
+/// request headers.
 fn split(bytes: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     let mut start = 0;
     let ends = memchr_iter(separator, bytes).chain([bytes.len()]);
@@ -136,7 +139,8 @@ fn split(bytes: &[u8], separator: u8) -> impl Iterator<Item = &[u8]> {
     })
 }
 
-/// Some load balancers add the client's port, which differs for each connection.
+/// Strips the port from a client address. Some load balancers add it, and it differs for each
+/// connection.
 fn without_port(address: &[u8]) -> &[u8] {
     if let Some(bracketed) = address.strip_prefix(b"[") {
         return bracketed
@@ -151,7 +155,7 @@ fn without_port(address: &[u8]) -> &[u8] {
     }
 }
 
-/// Claim of an instance to a key.
+/// Weighted rendezvous-hashing score of an instance for a key. The highest score wins.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::builtin) struct Score {
     hash: u64,

@@ -1,11 +1,12 @@
 //! Load balancing: selects the endpoint for the next connection or request. Pure: the caller passes the time.
 //!
-//! Endpoints take turns in proportion to their weights. A connection goes to an endpoint with less than its share of
-//! the open connections. A request goes to the endpoint with the next turn, or to the one after it if that has a far
-//! lower load: the better of two choices, by requests in flight and latency.
+//! Endpoints are selected by weighted round robin. A connection goes to an endpoint with less than
+//! its share of the open connections. A request goes to the next endpoint in round-robin order, or
+//! to the one after it if that has a far lower load: the better of two choices, by requests in
+//! flight and latency.
 //!
-//! A further attempt goes to the endpoint with the latest sign of life. Hosts that lose their power together are often
-//! neighbours in the order of turns, and each costs a second.
+//! A retry goes to the endpoint that was heard from most recently. Hosts that lose power together
+//! are often adjacent in round-robin order, and trying each one costs a second.
 //!
 //! An endpoint that could not be reached is selected last for a while (see [`EJECTION_MIN`]). After that time a single
 //! connection tries it, and the others keep avoiding it until the result is known. So a host that drops packets
@@ -43,7 +44,8 @@ pub(super) const EJECTION_MAX: Duration = Duration::from_secs(10);
 /// The second candidate is selected if the first costs more than this multiple of it.
 const LOAD_RATIO_MAX: f64 = 2.0;
 
-/// Progress per selection of an endpoint with weight 1; larger than any weight, so that shares are exact.
+/// Stride-scheduling step: the `progress` that an endpoint of weight 1 gains per selection. Larger
+/// than any weight, so that shares are exact.
 const STRIDE: u64 = 1 << 20;
 
 /// Endpoints of one route, with their state.
@@ -69,7 +71,7 @@ struct Entry {
     /// A copy of [`Upstream::token`], so that a search reads no other memory.
     token: u64,
     weight: u8,
-    /// Whether it is selected only when no other endpoint answers.
+    /// Whether the endpoint is selected only when no other endpoint responds.
     is_reserve: bool,
     /// Increases by [`STRIDE`] divided by the weight with each selection: equal for endpoints that received their
     /// share.
@@ -105,9 +107,9 @@ pub(super) struct SelectedEndpoint {
     endpoint: Arc<Upstream>,
     /// Whether this is the single connection that tests the endpoint after an ejection.
     trial: bool,
-    /// Whether no other endpoint could serve as well.
+    /// Whether this is the last resort: no other endpoint could serve the client as well.
     last: bool,
-    /// Whether it has the session of the client.
+    /// Whether the endpoint was selected because it holds the client's sticky session.
     is_sticky: bool,
 }
 
@@ -117,7 +119,7 @@ impl EndpointPool {
         self.replace_identified(weights, &|_| Identity::default());
     }
 
-    /// The same with the instance at each endpoint.
+    /// Like `replace`, but `identity` also tells which instance is behind each endpoint.
     pub(super) fn replace_identified(
         &self,
         weights: &BTreeMap<Destination, u8>,
@@ -191,7 +193,8 @@ impl EndpointPool {
         Some(SelectedEndpoint {
             endpoint: entry.endpoint.clone(),
             trial: false,
-            // A lost packet must not cost the session, so the endpoint has the longer time unless it has failed before.
+            // A lost packet must not cost the session, so the endpoint gets the longer connect
+            // timeout unless it has failed before.
             last: entry.ejection.is_none() || inner.entries.len() == 1,
             is_sticky: true,
         })
@@ -272,7 +275,8 @@ impl EndpointPool {
         }
         let (mut at, (precedence, ..)) = first?;
         let (_, _, ejected_until) = precedence;
-        // Load decides only between equally available endpoints. A retry follows the latest sign of life instead.
+        // Load decides only between equally available endpoints. A retry prefers the most recently
+        // heard endpoint instead.
         if let Some((next, (precedence_of_next, ..))) = second
             && !is_retry
             && ejected_until.is_none()
@@ -335,7 +339,7 @@ impl EndpointPool {
         )
     }
 
-    /// The reserve, if another endpoint is available.
+    /// Returns the reserve endpoints if a regular endpoint is available, and none otherwise.
     pub(super) fn outranked(&self, now: Instant) -> Vec<Destination> {
         let inner = lock(&self.inner);
         let mut entries = inner.entries.iter();
@@ -457,7 +461,7 @@ impl Entry {
         (ejected.is_some(), self.is_reserve, ejected)
     }
 
-    /// Order of selection for a further attempt: the latest sign of life first. Equal for a first attempt.
+    /// Sort key for a retry: the most recently heard endpoint first. `None` for a first attempt.
     fn contact(&self, is_retry: bool) -> Option<Reverse<Instant>> {
         is_retry.then(|| Reverse(self.endpoint.last_contact()))
     }
@@ -472,7 +476,7 @@ impl Entry {
 impl SelectedEndpoint {
     /// Selects an endpoint again, for a client that is bound to it. Returns `None` if it has left the route.
     pub(super) fn again(endpoint: Arc<Upstream>) -> Option<Self> {
-        // Also for a retired endpoint, since dropping `selected` subtracts it.
+        // Incremented even for a retired endpoint, since dropping `selected` decrements the count.
         endpoint.open.fetch_add(1, Relaxed);
         let selected = Self {
             endpoint,
@@ -496,7 +500,7 @@ impl SelectedEndpoint {
         !self.last && !self.is_sticky
     }
 
-    /// Time for it to accept a connection; longer if no other endpoint is left.
+    /// Returns the connect timeout for this endpoint, which is longer if no other endpoint is left.
     pub(super) fn connect_timeout(&self, limits: &Limits) -> Duration {
         match self.last {
             true => limits.connect_timeout_last,

@@ -1,7 +1,8 @@
-//! Bodies of the fuzz targets in `fuzz/`. A finding is a panic; a function that returns has found nothing.
+//! Bodies of the fuzz targets in `fuzz/`. They report a bug by panicking.
 //!
-//! They are in this crate since they drive its private parts. Each compares them with a simple reader that has all bytes at
-//! once. Connections are pairs of Unix sockets, which need no ports.
+//! They live in this crate because they exercise its private code. Each compares that code with a
+//! simple reference parser that gets all bytes at once. Connections are Unix socket pairs, which
+//! need no ports.
 
 #[cfg(test)]
 mod tests;
@@ -28,6 +29,6 @@ fn block_on(body: impl Future<Output = ()>) {
     thread_local! {
         static RUNTIME: Runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
     }
-    // A task that has to wait then really lacks bytes.
+    // Disable tokio's cooperative budget, so that `Pending` always means that input is missing.
     RUNTIME.with(|runtime| runtime.block_on(tokio::task::coop::unconstrained(body)));
 }

@@ -1,4 +1,4 @@
-//! The fuzz targets without a fuzzer: with their corpora, and with inputs from a seed.
+//! Runs the fuzz targets without a fuzzer: on their corpora, and on inputs generated from a seed.
 
 use std::{fs, panic::catch_unwind, path::Path};
 

@@ -1,14 +1,14 @@
-//! Meaning of the bytes that a fuzzer makes. Pure.
+//! Decodes the fuzzer's raw bytes into a test case. No I/O.
 
 /// Maximum number of pieces in which a text arrives, since each costs system calls.
 const PIECES_MAX: usize = 512;
 
-/// One case: 12 bytes of parameters, and a text.
+/// One fuzz case: 12 bytes of parameters, followed by the bytes that the peer sends.
 #[derive(Debug)]
 pub(in crate::builtin) struct Input {
     /// Choices that each target interprets itself.
     pub(in crate::builtin) choices: [u8; 4],
-    /// Lengths of the pieces, less one, in a cycle.
+    /// Length of each piece minus one; used cyclically.
     lengths: [u8; 4],
     /// Bytes that the peer sends.
     pub(in crate::builtin) text: Vec<u8>,
@@ -41,8 +41,8 @@ impl Input {
     }
 }
 
-/// Repeats a part of `text`, so that a short input reaches the limits of buffers, heads and frames. Few inputs ask for it, since
-/// long texts are slow.
+/// Repeats a part of `text`, so that a short input reaches the size limits of buffers, heads and
+/// frames. Only few inputs enable this, since long texts are slow.
 fn stretched(text: &[u8], [switch, at, length, times]: [u8; 4]) -> Vec<u8> {
     if switch != b'*' {
         return text.to_vec();

@@ -1,4 +1,5 @@
-//! Far end of a connection, which sends its next piece only when the near end waits for it.
+//! Scripted remote peer of a connection. Sends its next piece of input only when the code under
+//! test waits for it.
 
 use std::{
     collections::VecDeque,
@@ -21,7 +22,7 @@ pub(in crate::builtin) fn connection() -> (TcpStream, UnixStream) {
     (near.expect("a runtime"), far)
 }
 
-/// Sender of pieces. After the last one it closes its half.
+/// Sends the scripted pieces, and shuts down its write half after the last one.
 #[derive(Debug)]
 pub(in crate::builtin) struct Wire<'a> {
     socket: &'a UnixStream,
@@ -39,7 +40,7 @@ impl<'a> Wire<'a> {
         }
     }
 
-    /// Completes a read of the near end, and sends a piece whenever it waits.
+    /// Polls `read` to completion, sending the next piece whenever it is pending.
     pub(in crate::builtin) async fn feed<T>(
         &mut self,
         mut read: impl FnMut(&mut Context<'_>) -> Poll<T>,

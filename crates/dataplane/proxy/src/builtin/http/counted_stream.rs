@@ -18,8 +18,8 @@ use crate::{
     lock,
 };
 
-/// Maximum total length of several pieces that are copied together, in bytes: a head and a small
-/// body.
+/// Maximum total length in bytes of a vectored write that is copied into one buffer instead: enough
+/// for a head and a small body.
 const GATHERED_BYTES_MAX: usize = 2048;
 
 /// Number of bytes that identify the protocol of an endpoint: the header of an HTTP/2 frame (RFC 9113, 4.1).
@@ -28,9 +28,9 @@ pub(super) const BEGINNING_BYTES: usize = 9;
 /// Owner of the byte counters.
 #[derive(Debug)]
 pub(super) enum ByteCounter {
-    /// A client of this port.
+    /// Counts the traffic of a client of this port.
     Client(Arc<ServedPort>),
-    /// This endpoint.
+    /// Counts the traffic of a connection to this endpoint.
     Endpoint(Arc<Upstream>),
 }
 
@@ -82,7 +82,7 @@ impl AsyncRead for CountedStream {
         }
         let before = buffer.filled().len();
         match &mut self.stream {
-            // It needs no initialised buffer.
+            // Reading from a TCP stream needs no initialised buffer.
             Link::Tcp(stream) => ready!(Pin::new(stream).poll_read(cx, buffer))?,
             link @ Link::Tunnel(_) => {
                 let count = ready!(link.socket().poll_read(cx, buffer.initialize_unfilled()))?;

@@ -8,7 +8,7 @@ use std::{
 /// Length of a date such as `Sun, 06 Nov 1994 08:49:37 GMT`.
 const DATE_BYTES: usize = 29;
 
-/// Date of a message that was received or generated now.
+/// Returns the current time as a Date header value.
 pub(super) fn now() -> [u8; DATE_BYTES] {
     thread_local! {
         static LAST: Cell<(i64, [u8; DATE_BYTES])> = const { Cell::new((i64::MIN, [0; DATE_BYTES])) };

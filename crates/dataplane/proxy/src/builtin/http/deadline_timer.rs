@@ -15,7 +15,8 @@ use tokio::time::{Sleep, sleep};
 #[derive(Debug)]
 pub(super) struct Timer<P = Box<Sleep>>(pub(super) Pin<P>);
 
-/// Sleep for a timer without a deadline. The runtime learns of it only with the first deadline.
+/// Returns a `Sleep` for a timer that has no deadline yet. It is registered with the runtime only
+/// when the first deadline is set.
 pub(super) fn unset() -> Sleep {
     sleep(Duration::MAX)
 }

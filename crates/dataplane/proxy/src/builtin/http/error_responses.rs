@@ -35,7 +35,8 @@ pub(super) enum ProxyError {
     ConnectionTerminated,
     /// The endpoint sent invalid HTTP, with this fault.
     MalformedResponse(Box<str>),
-    /// The head of the endpoint's response exceeds a limit. The endpoint is all right.
+    /// The head of the endpoint's response exceeds a size limit. The endpoint is not considered
+    /// faulty.
     ResponseTooLarge,
     /// The endpoint did not respond in time.
     ResponseTimeout,
@@ -65,7 +66,7 @@ impl ProxyError {
         }
     }
 
-    /// Error types of RFC 9209.
+    /// Returns the value of Proxy-Status, with the error type from RFC 9209.
     fn kind(&self) -> &'static str {
         match self {
             Self::Refused(Refusal::Connect | Refusal::Trace) => {
@@ -130,8 +131,9 @@ impl ProxyError {
         fields.into_iter().chain(retry_after)
     }
 
-    /// Returns whether the client caused the error. Its connection is then unusable: the rest of the request would be
-    /// read as the next one, or the next request is as unreliable.
+    /// Returns whether the client caused the error. Its connection cannot be reused then: the rest
+    /// of the request would be read as the next one, or the next request could be just as
+    /// malformed.
     pub(super) fn is_client_error(&self) -> bool {
         matches!(self, Self::Refused(_) | Self::ClientBroken)
     }

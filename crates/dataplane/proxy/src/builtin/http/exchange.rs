@@ -28,12 +28,14 @@ use crate::builtin::{
     tcp::connection::Caller,
 };
 
-/// Maximum number of connections to one endpoint that may be stale before the request goes to another endpoint.
+/// Maximum number of connections to one endpoint that a request tries, if they turn out to be
+/// stale, before it goes to another endpoint.
 const LINKS_TRIED_MAX: usize = 4;
 
 /// The client's side of an exchange: the receiver of the response.
 pub(super) trait ClientSide: Send {
-    /// The request. It is a value of its own, since it is uploaded while the client receives.
+    /// The client's request. A separate value, because it is uploaded while the client side
+    /// receives the response.
     type Request: Send;
     /// Head of a response from an HTTP/1.1 endpoint, prepared for this client.
     type Head;
@@ -71,8 +73,9 @@ pub(super) trait ClientSide: Send {
 pub(super) trait EndpointSide<C> {
     /// Head of the final response.
     type Head;
-    /// Whether the connection carries other requests, too. Its host is then watched for their sake. Otherwise it is
-    /// watched only if another endpoint can serve the request: a short interruption of the network must not end it.
+    /// Whether the connection carries other requests too, in which case its host is always
+    /// monitored. Otherwise the host is monitored only if another endpoint can serve the request: a
+    /// short network outage must not abort it.
     const IS_SHARED: bool;
 
     /// Returns ready once the connection has taken the head of the request.
@@ -85,7 +88,8 @@ pub(super) trait EndpointSide<C> {
         client: &mut C,
     ) -> Poll<Result<Option<Self::Head>, AttemptError>>;
 
-    /// Watches the host from the first call on. If it has vanished, this returns ready or the connection fails.
+    /// Monitors the endpoint's host from the first call on. If the host is gone, this returns ready
+    /// or the connection fails.
     fn poll_host(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 }
 
@@ -95,9 +99,9 @@ pub(super) struct Exchange<'a> {
     pub(super) attempts: Attempts<'a>,
     pub(super) caller: Caller,
     pub(super) call: Call<'a>,
-    /// Reason why the request goes to no endpoint.
+    /// Error to respond with instead of forwarding the request.
     pub(super) refusal: Option<ProxyError>,
-    /// Zero is no limit.
+    /// Time limit for the endpoint's response. Zero means no limit.
     pub(super) response_timeout: Duration,
     pub(super) timer: Timer<&'a mut Sleep>,
     pub(super) record: Option<Box<AccessRecord>>,
@@ -135,7 +139,7 @@ impl Exchange<'_> {
                 };
                 match outcome {
                     Ok(()) => return,
-                    // Only this connection has ended, so the same endpoint gets the request again.
+                    // Only this connection was stale, so retry on the same endpoint.
                     Err(AttemptError::Stale) if links_tried < LINKS_TRIED_MAX => links_tried += 1,
                     Err(failure) => break failure,
                 }
@@ -150,7 +154,7 @@ impl Exchange<'_> {
         match error {
             // No response can be sent.
             ProxyError::ClientGone => return self.call.fail(),
-            // The instance has answered with a gRPC status that is no error.
+            // The reset stands for a gRPC status that does not count as an error of the instance.
             ProxyError::StreamReset(_) => return self.call.end_wait(Instant::now()),
             _ => self.call.answer(error.status().as_u16(), Instant::now()),
         }
@@ -165,7 +169,8 @@ impl Exchange<'_> {
         }
     }
 
-    /// Sends a request from `now` on, and waits for the head of its final response.
+    /// Sends a request, with timeouts counted from `now`, and waits for the head of its final
+    /// response.
     ///
     /// # Errors
     /// When the endpoint fails or is late, its host vanishes, or the client leaves.
@@ -195,7 +200,8 @@ impl Exchange<'_> {
                 if head.is_pending() && upload.progress.has_given_up.load(Relaxed) {
                     self.call.fail();
                 }
-                // The endpoint is not late while its informational response waits for the client.
+                // The response timeout does not fire while an informational response waits for the
+                // client.
                 if head.is_ready() || !is_client_ready {
                     return head;
                 }
@@ -210,8 +216,9 @@ impl Exchange<'_> {
             let deadline = waiting_since
                 .filter(|_| !limit.is_zero())
                 .map(|since| since + limit);
-            // The one timer is set for three events in turn: the watch of the host, the report as overdue, the deadline.
-            // Most responses arrive before the watch begins, and cost nothing.
+            // One timer serves three events in order: starting to monitor the host, reporting the
+            // call as overdue, and the deadline. Most responses arrive before the first, and cost
+            // nothing.
             let watch_from = now + HOST_WATCH_DELAY;
             if (E::IS_SHARED || attempt.may_repeat) && deadline.is_none_or(|due| watch_from < due) {
                 ready!(self.timer.poll(cx, Some(watch_from)));
@@ -230,7 +237,8 @@ impl Exchange<'_> {
         })
     }
 
-    /// Records the head of an endpoint's response. Returns its time.
+    /// Records the head of an endpoint's response in the metrics and the access log. Returns the
+    /// current time.
     pub(super) fn record_head(&mut self, attempt: &Attempt<'_>, status: u16) -> Instant {
         attempt.port.protocol.record_http();
         let now = Instant::now();
@@ -247,7 +255,7 @@ impl Exchange<'_> {
         now
     }
 
-    /// Records the end of a response, after so many bytes of its body.
+    /// Records the end of a response whose body had `bytes` bytes.
     pub(super) fn record_body(&mut self, bytes: u64, is_whole: bool) {
         if is_whole {
             self.call.finish();

@@ -42,13 +42,13 @@ pub(super) enum Refusal {
     /// Max-Forwards is 0, so the proxy has to respond itself.
     #[error("Max-Forwards is 0, and this proxy is in front of the service")]
     LastHop,
-    /// The same for TRACE, which would be answered with the request itself.
+    /// Max-Forwards is 0 on a TRACE request, whose response would have to echo the request.
     #[error("Max-Forwards is 0, and this proxy does not answer TRACE")]
     Trace,
 }
 
 impl Refusal {
-    /// Refusal of a request with this method and a Max-Forwards of 0.
+    /// Returns the rejection for a request with this method and a Max-Forwards of 0.
     pub(super) fn last_hop(method: &str) -> Self {
         if method == "TRACE" {
             Self::Trace
@@ -275,7 +275,7 @@ mod tests {
         request.body(()).unwrap().into_parts().0
     }
 
-    /// Prepares a request, and checks that the relay without hyper types has the same result.
+    /// Prepares a request, and checks that the HTTP/1.1 relay produces the same result.
     fn prepared(mut head: request::Parts) -> Result<request::Parts, Refusal> {
         let server = "192.168.168.168:10000".parse().unwrap();
         let relayed = crate::builtin::http::h1::tests::relayed(&head);

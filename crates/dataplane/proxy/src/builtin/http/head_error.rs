@@ -7,7 +7,8 @@ use super::HEAD_BYTES_MAX;
 /// Maximum number of fields in a head. Pages that set many cookies have some hundred.
 pub(super) const FIELDS_MAX: usize = 1000;
 
-/// Length and meaning of a head; `None` while it is incomplete.
+/// Result of parsing a head: its length in bytes and its parsed form, or `None` while it is
+/// incomplete.
 pub(super) type Parsed<T> = Result<Option<(usize, T)>, HeadError>;
 
 /// Reason for rejecting a head.

@@ -109,8 +109,9 @@ pub(super) fn list_contains(list: &[u8], word: &[u8]) -> bool {
     words(list).any(|item| item.eq_ignore_ascii_case(word))
 }
 
-/// Returns whether credentials authenticate the connection and not the request: a server then takes all requests on it
-/// as those of this user (RFC 4559, section 6).
+/// Returns whether credentials authenticate the connection rather than the request (NTLM,
+/// Negotiate). The server then attributes all requests on the connection to this user (RFC 4559,
+/// section 6).
 pub(super) fn authenticates_connection(credentials: &[u8]) -> bool {
     let scheme = credentials.split(|byte| *byte == b' ').next();
     scheme.is_some_and(|scheme| {

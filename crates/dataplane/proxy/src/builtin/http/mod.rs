@@ -44,8 +44,9 @@ use super::{
 
 /// Maximum length of a message head, in bytes. Services send up to some 64 KiB, in cookies and security policies.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
-/// Lingering close: how long to read on after the final response, so that a reset does not discard it while the
-/// client is still sending. The first is the limit without new data, the second the limit in total.
+/// Lingering close: how long to keep reading after the final response, so that a reset does not
+/// discard it while the client is still sending. `LINGER` limits the time without new data,
+/// `LINGER_MAX` the total time.
 const LINGER: Duration = Duration::from_secs(2);
 const LINGER_MAX: Duration = Duration::from_secs(8);
 /// Beginning of an HTTP/2 connection (RFC 9113, 3.4); no method of HTTP/1.1 begins like it.
@@ -59,7 +60,7 @@ pub(super) async fn serve(
     meter: &Arc<Meter>,
     shared: Arc<Shared>,
 ) {
-    // It only wakes the task. The wait for a request checks the flag.
+    // This future only wakes the task. The code that waits for a request checks the flag.
     let closing = async {
         shared.closing.cancelled().await;
         pending::<()>().await;
@@ -109,7 +110,7 @@ async fn serve_connection(
     }
 }
 
-/// Boxed, so that rare work takes no room in the future of every connection.
+/// Boxes a future on a rare path, so that it does not enlarge the future of every connection.
 fn boxed_cold<'a, T>(
     future: impl Future<Output = T> + Send + 'a,
 ) -> Pin<Box<dyn Future<Output = T> + Send + 'a>> {

@@ -1,8 +1,9 @@
 //! Other protocols at a port in http mode, such as a database whose container has no label ProxyMode. Their connections
 //! are relayed as in tcp mode.
 //!
-//! A client that speaks first is recognised by its first word. If neither side speaks, the server may be the one to
-//! begin, as with MySQL and SMTP: then the proxy connects to it and waits for either.
+//! A client that speaks first is recognised by its first token. If the client stays silent, the
+//! protocol may be one where the server speaks first, as in MySQL and SMTP. The proxy then connects
+//! to an endpoint and waits for either side.
 
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -21,11 +22,13 @@ use crate::builtin::{
     },
 };
 
-/// Beginning of a response: some HTTP servers send one to a client that is silent for long.
+/// First bytes of an HTTP response. Some HTTP servers send one to a client that stays silent for
+/// long.
 const RESPONSE: [u8; 5] = *b"HTTP/";
 
-/// Returns whether these first bytes of a client are no request. The first word of a request, its method, ends with a
-/// space. Other white space is left to the parser: some servers accept it there.
+/// Returns whether a client's first bytes cannot be an HTTP request. The first token of a request,
+/// its method, ends with a space. Other whitespace is left to the parser, since some servers accept
+/// it there.
 pub(super) fn is_foreign(bytes: &[u8]) -> bool {
     let Some(end) = bytes.iter().position(|byte| !byte.is_ascii_graphic()) else {
         return false;
@@ -67,7 +70,7 @@ pub(super) async fn serve_silent(
     byte_counters(&port.counts, selected.upstream())
         .1
         .add(beginning.len());
-    // A failure appears in the relay.
+    // A write error is ignored here, since the relay runs into it too.
     let _ = Socket::Tcp(&client).write(&beginning).await;
     connection::relay(client, endpoint, &selected, call, port, shared).await;
     None

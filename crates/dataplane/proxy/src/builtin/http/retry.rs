@@ -5,7 +5,8 @@
 //! repeated once, as it may be the cause. If its host has vanished, the other endpoints are tried as well: several hosts
 //! can lose their power together.
 //!
-//! A request that is safe to send again may also [wait](ClientWait) for a silent host or for an instance.
+//! A request that is safe to send again may also [wait](ClientWait) for an unresponsive host or for
+//! an instance.
 
 use std::{
     borrow::Cow,
@@ -38,11 +39,13 @@ use crate::{
 pub(super) enum AttemptError {
     /// Nothing was sent: the request can be sent elsewhere.
     Unsent,
-    /// Like `Unsent`, because the endpoint's host does not answer.
+    /// Like `Unsent`, because the endpoint's host does not respond.
     Unanswered,
-    /// The connection takes no more requests, and has not processed this one. Another one to the same endpoint may.
+    /// The connection accepts no more requests and has not processed this one. Another connection
+    /// to the same endpoint may work.
     Stale,
-    /// Nothing was sent: the request has waited so long for its turn, and an endpoint is to be selected again.
+    /// Nothing was sent: the request waited this long for a permit, so the endpoint should be
+    /// selected again.
     Delayed(Duration),
     /// The connection ended after part of the request may have been sent.
     Lost,
@@ -126,7 +129,7 @@ struct StickyRequest {
     cookie_attributes: Option<&'static str>,
 }
 
-/// Attempts to send one request.
+/// Retry state of one request, across all its attempts.
 #[derive(Debug)]
 pub(super) struct Attempts<'a> {
     pub(super) port: &'a ServedPort,
@@ -142,13 +145,14 @@ pub(super) struct Attempts<'a> {
     tried: Vec<Destination>,
     /// Endpoints that lost the request.
     lost: Vec<Destination>,
-    /// Whether the request is not repeated after another lost connection.
+    /// Whether the request has used up its one retry after a lost connection.
     was_repeated: bool,
-    /// Whether only endpoints are left that lost the request.
+    /// Whether the only endpoints left are those that have already lost the request.
     is_last_resort: bool,
     wait: ClientWait,
     sticky: Option<StickyRequest>,
-    /// Endpoint for the first attempt, at which the client has authenticated its connection.
+    /// Endpoint to use for the first attempt, because the client has authenticated a connection to
+    /// it.
     pub(super) bound: Option<Arc<Upstream>>,
 }
 
@@ -252,7 +256,8 @@ impl<'a> Attempts<'a> {
         (is_unsent || self.is_repeatable) && self.wait_after(Failure::NoEndpoint).await
     }
 
-    /// Pauses after a failed attempt, if the request waits for the endpoint's host. Returns whether it does.
+    /// Sleeps after a failed attempt if the request should wait for the endpoint's host. Returns
+    /// whether it waited.
     pub(super) async fn wait_for_host(
         &mut self,
         attempt: &Attempt<'_>,
@@ -324,7 +329,7 @@ impl<'a> Attempts<'a> {
                 // Idle connections to the same endpoint are probably lost, too.
                 upstream.h1_pool.clear();
                 let is_final = if matches!(failure, AttemptError::Vanished) {
-                    // Several hosts can vanish together, so each endpoint gets its turn.
+                    // Several hosts can go down together, so every endpoint is tried.
                     self.is_last_resort
                 } else {
                     // The request may be the cause of the loss, so it is repeated only once.
@@ -376,7 +381,8 @@ mod tests {
     use super::*;
     use crate::builtin::limits::Options;
 
-    /// Those of four hosts that fail a request in turn, and the error for the client.
+    /// Fails a request at each attempt on a pool of four hosts. Returns the hosts that were tried,
+    /// and the error for the client.
     fn failures(failure: impl Fn() -> AttemptError) -> (Vec<u8>, ProxyError) {
         let port = ServedPort::new(([127, 0, 0, 1], 80).into());
         let endpoint = |host| (SocketAddr::from(([10, 0, 0, host], 80)).into(), 100);

@@ -1,8 +1,10 @@
-//! The direction from the client to the endpoint, after the head of the request. It runs beside the response: an
-//! endpoint may respond before it has the whole request, and a client may leave at any time.
+//! Upload of a request body from the client to the endpoint. It runs concurrently with the
+//! response: an endpoint may respond before it has the whole request, and a client may disconnect
+//! at any time.
 //!
-//! An upload may also outlast the response, as when an endpoint responds with 202 and goes on reading. Its connection to
-//! the endpoint is then not shared again: the endpoint may be far behind, or take the body for further requests.
+//! An upload may also outlast the response, as when an endpoint responds with 202 and keeps
+//! reading. Its connection to the endpoint is then not reused: the endpoint may be far behind, or
+//! mistake the body for further requests.
 
 use std::{
     future::poll_fn,
@@ -22,14 +24,16 @@ use super::{
 };
 use crate::builtin::{limits::Limits, tcp::copy::CopyError};
 
-/// Time after a response in which the buffers of the sockets may take data that the endpoint does not read.
+/// Time after a response during which socket buffers may absorb data that the endpoint does not
+/// read.
 const BUFFERING_TIME: Duration = Duration::from_millis(250);
-/// An endpoint that takes this much data after that time wants the body, so it has failed if it closes the connection. Servers
-/// that have no use for a body discard less before they close: Go's up to 256 KiB, and the JDK's 64 KiB.
+/// An endpoint that reads this much after `BUFFERING_TIME` wants the body, so closing the
+/// connection counts as a failure. Servers that have no use for a body discard less before they
+/// close: Go's up to 256 KiB, and the JDK's 64 KiB.
 const READING_BYTES_MIN: u64 = 1 << 20;
 
-/// Pause of an accepted upload after which the log warns. The upload is not discarded, since an endpoint that never reads it
-/// looks like one that is busy.
+/// How long an accepted upload may stall before a warning is logged. The upload is not aborted,
+/// since an endpoint that never reads it looks like one that is busy.
 const STALL_WARNING_AFTER: Duration = Duration::from_secs(8);
 
 /// Returns whether a response with this status accepts the request, so that the endpoint may need all of its body.
@@ -37,7 +41,7 @@ pub(super) fn accepts(status: u16) -> bool {
     status / 100 == 2
 }
 
-/// Maximum time without data of an upload, after the end of a response with this status.
+/// Returns how long an upload may stall after the end of a response with this status.
 pub(super) fn pause_max(status: u16, limits: &Limits) -> Duration {
     // Some clients read the response only after they have sent everything, and a rejection must not wait long.
     if accepts(status) {
@@ -50,13 +54,14 @@ pub(super) fn pause_max(status: u16, limits: &Limits) -> Duration {
 /// End of an upload that has outlasted its response.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum UploadEnd {
-    /// The connection to the endpoint has taken all of the body.
+    /// The whole body was written to the endpoint's connection.
     Whole,
     /// The endpoint has closed its connection, and does not want the rest. The client is still sending.
     Declined,
     /// The client does not send the rest, or the endpoint leaves it unread after a rejection.
     Abandoned,
-    /// The endpoint has accepted the request, and misses a part of it. The client must not take that for a success.
+    /// The endpoint has accepted the request but did not get all of it. The client must not take
+    /// that for a success.
     Lost,
 }
 
@@ -71,13 +76,14 @@ pub(super) struct Upload<'a> {
 }
 
 impl<'a> Upload<'a> {
-    /// `sending` reports to `progress`.
+    /// Wraps the future `sending`, which reports its progress to `progress`.
     pub(super) fn new(sending: Sending<'a>, progress: &'a Progress) -> Self {
         let sending = Some(sending);
         Self { sending, progress }
     }
 
-    /// Polls the upload and `work`. The body has priority; after it, work that is ready costs no look at the client.
+    /// Polls the upload and `work` concurrently. While the body is being sent, it is polled first.
+    /// Afterwards the client is polled only if `work` is pending.
     pub(super) fn poll_beside<T>(
         &mut self,
         cx: &mut Context<'_>,
@@ -97,7 +103,7 @@ impl<'a> Upload<'a> {
     /// Runs `download`, which relays the body of the response, while the upload continues.
     ///
     /// # Errors
-    /// When either direction breaks off.
+    /// When the upload or the download fails.
     pub(super) async fn beside(
         &mut self,
         mut download: Pin<&mut impl Future<Output = Result<(), CopyError>>>,
@@ -179,7 +185,8 @@ impl<'a> Upload<'a> {
     }
 }
 
-/// Progress of an upload. One task uses it; the fields are atomic so that the task can change its thread.
+/// Progress of an upload. Only one task uses it; the fields are atomic so that the task can move
+/// between threads.
 #[derive(Debug)]
 pub(super) struct Progress {
     /// Whether a body, or the rest of one, follows the head.
@@ -213,7 +220,8 @@ impl Progress {
         self.sent_bytes.fetch_add(bytes as u64, Relaxed);
     }
 
-    /// Returns how much of the body was sent after the head, and after the part that came with that.
+    /// Returns how many body bytes were sent, excluding those that were sent together with the
+    /// head.
     pub(super) fn sent_bytes(&self) -> u64 {
         self.sent_bytes.load(Relaxed)
     }
@@ -226,7 +234,8 @@ impl Progress {
     /// Records the end of the body.
     ///
     /// # Errors
-    /// When the client has broken it off. An endpoint that accepts no more data may still respond with the reason.
+    /// When the client aborted the upload. A write error is not reported, since an endpoint that
+    /// accepts no more data may still respond with the reason.
     pub(super) fn end(&self, outcome: Result<(), CopyError>) -> Result<(), AttemptError> {
         self.has_ended.store(true, Relaxed);
         self.is_whole.store(outcome.is_ok(), Relaxed);
@@ -241,7 +250,8 @@ impl Progress {
         self.has_ended.load(Relaxed)
     }
 
-    /// Returns whether the client has closed its half. An endpoint that breaks its response off then is not at fault.
+    /// Returns whether the client has closed its half. An endpoint that then aborts its response is
+    /// not at fault.
     pub(super) fn has_client_left(&self) -> bool {
         self.has_given_up.load(Relaxed) || self.is_half_closed.load(Relaxed)
     }

@@ -13,31 +13,35 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 
 /// Descriptors reserved for the runtime, the logs and the control socket.
 const RESERVED: usize = 32;
-/// Share of the descriptors for pipes of large transfers, and the same again for kept connections to endpoints.
+/// One in this many descriptors is set aside for splice pipes, and as many again for idle
+/// connections to endpoints.
 const SPARE_SHARE: usize = 16;
-/// Share of the permits that UDP sessions leave free as long as some of them are idle.
+/// Idle UDP sessions are evicted early to keep one in this many permits free.
 const FREE_SHARE: usize = 8;
-/// Share of the permits that may serve further connections of HTTP/2 clients.
+/// At most one in this many permits may be used for additional connections of HTTP/2 clients.
 const FURTHER_SHARE: usize = 2;
 
-/// Maximum number of pipes of a process with so many descriptors; a pipe takes two.
+/// Maximum number of splice pipes for a process with this descriptor limit. A pipe takes two
+/// descriptors.
 #[cfg(target_os = "linux")]
 pub(in crate::builtin) fn pipes_max(descriptors: usize) -> usize {
     descriptors / SPARE_SHARE / 2
 }
 
-/// Maximum number of idle tunnels in each direction. With other kept connections, they take one spare share.
+/// Maximum number of idle tunnel connections in each direction. They count against the share of
+/// descriptors for idle connections.
 pub(in crate::builtin) fn idle_tunnels_max(descriptors: usize) -> usize {
     descriptors / SPARE_SHARE / 2
 }
 
-/// Maximum number of concurrent handshakes of other hosts. Each may run 64, and one takes about 20 kB.
+/// Maximum number of concurrent inbound tunnel handshakes. Each host may run 64, and each handshake
+/// takes about 20 kB.
 pub(in crate::builtin) fn handshakes_max(descriptors: usize) -> usize {
     (descriptors / SPARE_SHARE).clamp(256, 4096)
 }
 
-/// Maximum number of clients with so many descriptors and open ports. A port takes two: its socket, and a client that
-/// waits for its turn.
+/// Maximum number of clients for this descriptor limit and number of open ports. A port takes two
+/// descriptors: its socket, and one accepted client that waits for a permit.
 fn clients_max(descriptors: usize, ports: usize) -> usize {
     let others = RESERVED + 2 * (descriptors / SPARE_SHARE + ports);
     let left = descriptors.saturating_sub(others) / 2;
@@ -48,7 +52,7 @@ fn clients_max(descriptors: usize, ports: usize) -> usize {
 #[derive(Debug)]
 pub(in crate::builtin) struct Capacity {
     pub(in crate::builtin) permits: Arc<Semaphore>,
-    /// Permits to take one of `permits` for a further connection of an HTTP/2 client.
+    /// Limits how many of `permits` HTTP/2 clients may take for additional connections.
     further: Arc<Semaphore>,
     descriptors: usize,
     /// Configured maximum.
@@ -59,7 +63,8 @@ pub(in crate::builtin) struct Capacity {
 }
 
 impl Capacity {
-    /// Capacity of at most `configured` clients for a data plane that may use so many descriptors.
+    /// Creates permits for at most `configured` clients, for a data plane that may use
+    /// `descriptors` file descriptors.
     pub(in crate::builtin) fn new(descriptors: usize, configured: usize) -> Self {
         let capacity = Self {
             permits: Arc::new(Semaphore::new(0)),
@@ -81,8 +86,8 @@ impl Capacity {
         resize(&self.further, &self.further_size, wanted / FURTHER_SHARE);
     }
 
-    /// Waits until an HTTP/2 client may open a further connection to an endpoint. New clients need not wait for these:
-    /// a part of the permits never serves them.
+    /// Waits until an HTTP/2 client may open an additional connection to an endpoint. Some permits
+    /// are never used for these, so they cannot starve new clients.
     pub(in crate::builtin) async fn acquire_further(&self) -> Option<[OwnedSemaphorePermit; 2]> {
         // Fails only if a semaphore is closed, which never happens.
         let further = self.further.clone().acquire_owned().await.ok()?;
@@ -106,7 +111,7 @@ impl Capacity {
     }
 }
 
-/// Changes the number of permits, which is `size`.
+/// Adds or withdraws permits to reach `wanted`. `size` tracks the current total.
 fn resize(permits: &Semaphore, size: &AtomicUsize, wanted: usize) {
     let current = size.load(Relaxed);
     if wanted > current {

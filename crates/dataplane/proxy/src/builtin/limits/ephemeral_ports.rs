@@ -1,5 +1,6 @@
-//! Range of ports from which the system numbers outgoing sockets. All programs of the host share it, so the proxy takes only
-//! a part: see [`crate::builtin::upstream::source_ports`] for TCP, and [`super::udp_sessions`] for UDP.
+//! The ephemeral port range, from which the kernel picks source ports. All processes on the host
+//! share it, so the proxy uses only a part: see [`crate::builtin::upstream::source_ports`] for TCP,
+//! and [`super::udp_sessions`] for UDP.
 
 use std::{
     fs,
@@ -10,12 +11,12 @@ use std::{
 
 use crate::lock;
 
-/// The default of Linux, for systems that do not tell theirs.
+/// Linux's default range, used if the system's range cannot be read.
 const DEFAULT_RANGE: RangeInclusive<u16> = 32_768..=60_999;
 /// Time after which the settings are read again.
 const AGE_MAX: Duration = Duration::from_secs(10);
 
-/// The range at one time.
+/// Snapshot of the ephemeral port range.
 #[derive(Debug, PartialEq, Eq)]
 pub(in crate::builtin) struct PortRange {
     /// Number of its ports that are not reserved.
@@ -25,7 +26,7 @@ pub(in crate::builtin) struct PortRange {
     pub(in crate::builtin) own: Vec<u16>,
 }
 
-/// Cache of the range.
+/// Cached ephemeral port range, which is read again periodically.
 #[derive(Debug)]
 pub(in crate::builtin) struct LocalPorts(Mutex<(Instant, Arc<PortRange>)>);
 

@@ -44,21 +44,21 @@ pub struct Limits {
     pub connect_deadline: Duration,
     /// Drain timeout of connections at shutdown; 5 s.
     pub drain_deadline: Duration,
-    /// Maximum number of concurrent connections, over all ServicePorts; 65,536, or fewer if the process's file
-    /// descriptors do not suffice: see [`client_capacity`]. One more per ServicePort is accepted and waits for its turn;
-    /// the rest wait in the listener's backlog.
+    /// Maximum number of concurrent connections, over all ServicePorts; 65,536, or fewer if the
+    /// process's file descriptors do not suffice: see [`client_capacity`]. One more per ServicePort
+    /// is accepted and waits for a permit; the rest wait in the listener's backlog.
     pub connections_max: usize,
     /// Response timeout, from the last byte of the request to the beginning of the response; 60 s, zero for none. The
     /// response itself may take any time, and so may the beginning of a gRPC stream.
     pub response_timeout: Duration,
-    /// Time for which an endpoint's host may acknowledge nothing of a request that cannot be repeated; 18 s. The pauses
-    /// between retransmissions double, so an outage of 8 s can delay the acknowledgement by twice that. A request that can be
-    /// repeated fails earlier: see `socket::watch_host`.
+    /// How long an endpoint's host may leave a request that cannot be retried unacknowledged; 18 s.
+    /// Retransmission intervals double, so an outage of 8 s can delay the acknowledgement by twice
+    /// that. A request that can be retried fails earlier: see `socket_options::watch_host`.
     pub unheard_max: Duration,
     /// Time limit for a client to send the head of a request; 60 s.
     pub client_timeout: Duration,
-    /// Idle timeout of a client's connection; 610 s. The timeout announced to clients is ten seconds shorter, so that
-    /// no request meets the end of its connection.
+    /// Idle timeout of a client's connection; 610 s. The timeout announced to clients is ten
+    /// seconds shorter, so that no request races with the closing of its connection.
     pub idle_timeout: Duration,
     /// Interval at which counts are published, in addition to every change of a listener; 1 s.
     pub status_interval: Duration,

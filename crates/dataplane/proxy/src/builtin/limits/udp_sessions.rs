@@ -1,8 +1,10 @@
-//! Budget of the UDP sessions of a proxy, those of its own clients and those in the tunnels of other hosts.
+//! Limits the UDP sessions of a proxy: those of its own clients, and those tunnelled from other
+//! hosts.
 //!
-//! A client does not tell when it is done, so most sessions only wait for their timeout, each with a descriptor and a port.
-//! They get at most half of the proxy's permits and half of the host's ports. Beyond that, a new session replaces the one
-//! that has been idle longest at the address with the most sessions: a flood ends only sessions of its own service.
+//! A UDP client does not signal when it is done, so most sessions just wait for their timeout, each
+//! holding a descriptor and a port. They get at most half of the proxy's permits and half of the
+//! host's ephemeral ports. Beyond that, a new session evicts the longest-idle one at the address
+//! with the most sessions, so a flood evicts only sessions of its own service.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -19,9 +21,9 @@ use tokio::sync::OwnedSemaphorePermit;
 use super::{client_capacity::Capacity, ephemeral_ports::PortRange};
 use crate::{builtin::cancel_flag::CancelFlag, lock};
 
-/// Share of the permits, and of the ports.
+/// UDP sessions may use one in this many client permits and ephemeral ports.
 const SHARE: usize = 2;
-/// Share of the sessions that end when the host has no socket for a new one.
+/// One in this many sessions is evicted when the host cannot provide a socket for a new one.
 const SHED_SHARE: usize = 8;
 
 #[derive(Debug)]
@@ -30,7 +32,7 @@ pub(in crate::builtin) struct SessionBudget {
     table: Mutex<Table>,
 }
 
-/// Place of one session in the budget. Dropping it frees the place.
+/// Slot of one session in the budget. Dropping it frees the slot.
 #[derive(Debug)]
 pub(in crate::builtin) struct Seat {
     budget: Arc<SessionBudget>,
@@ -39,12 +41,13 @@ pub(in crate::builtin) struct Seat {
     usage: Arc<Usage>,
 }
 
-/// Times are microseconds after the start of the budget.
+/// Activity of one session. Times are microseconds since the budget was created.
 #[derive(Debug, Default)]
 struct Usage {
     /// Time of the last datagram.
     used: AtomicU64,
-    /// Time in the key of the entry. It follows `used` only in the search for the oldest, so a datagram takes no lock.
+    /// Time under which the session is indexed in its group. It catches up with `used` only during
+    /// the search for the oldest session, so that a datagram needs no lock.
     filed: AtomicU64,
     evicted: CancelFlag,
 }
@@ -69,7 +72,7 @@ impl SessionBudget {
         }
     }
 
-    /// Admits a session for `address`. Returns `None` if TCP connections have all permits.
+    /// Admits a session for `address`. Returns `None` if TCP connections hold all permits.
     pub(in crate::builtin) fn admit(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -100,7 +103,8 @@ impl SessionBudget {
         })
     }
 
-    /// Evicts some sessions, since other programs have left less than the budget.
+    /// Evicts some sessions, for when other processes have left fewer sockets than the budget
+    /// allows.
     pub(in crate::builtin) fn shed(&self) {
         let mut table = lock(&self.table);
         for _ in 0..table.count.div_ceil(SHED_SHARE) {
@@ -108,7 +112,7 @@ impl SessionBudget {
         }
     }
 
-    /// Evicts all sessions that have been idle for so long.
+    /// Evicts all sessions that have been idle for at least `idle`.
     pub(in crate::builtin) fn evict_idle(&self, idle: Duration, now: Instant) {
         let Some(limit) = now.checked_sub(idle).filter(|limit| *limit >= self.start) else {
             return;
@@ -184,12 +188,12 @@ impl Seat {
         Duration::from_micros(self.budget.time(now).saturating_sub(used))
     }
 
-    /// Tells the session to close its socket.
+    /// Returns the flag that is set on eviction, upon which the session must close its socket.
     pub(in crate::builtin) fn evicted(&self) -> &CancelFlag {
         &self.usage.evicted
     }
 
-    /// Frees the place of a session that has ended.
+    /// Frees the slot of a session that has ended.
     pub(in crate::builtin) fn release(&self) {
         let mut table = lock(&self.budget.table);
         table.remove(self.address, (self.usage.filed.load(Relaxed), self.number));

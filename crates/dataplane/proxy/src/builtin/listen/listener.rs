@@ -32,7 +32,8 @@ use crate::{
     lock,
 };
 
-/// Maximum number of connections that the kernel completes before they are accepted; it caps this at its own limit.
+/// Listen backlog: the maximum number of established connections that wait to be accepted. The
+/// kernel caps it at its own limit.
 pub(in crate::builtin) const BACKLOG: i32 = 4096;
 
 /// Open socket of a ServicePort.
@@ -63,7 +64,7 @@ pub(in crate::builtin) struct Listener {
     pub(in crate::builtin) number: u16,
     clients: Clients,
     stop: CancellationToken,
-    /// `None` during a pause.
+    /// The task that serves clients; `None` while the listener is paused.
     task: Option<JoinHandle<()>>,
 }
 
@@ -133,12 +134,13 @@ impl Listener {
         self.task.is_none()
     }
 
-    /// Whether it has stopped by itself, so that the port needs another socket.
+    /// Returns whether the listener's task has exited on its own, so that the port needs a new
+    /// socket.
     pub(in crate::builtin) fn has_ended(&self) -> bool {
         self.task.as_ref().is_some_and(JoinHandle::is_finished)
     }
 
-    /// Stops to serve new clients. They wait in the socket, which stays open.
+    /// Stops serving new clients. They queue up in the socket, which stays open.
     pub(in crate::builtin) async fn pause(&mut self) {
         self.stop.cancel();
         if let Some(task) = self.task.take()
@@ -149,7 +151,7 @@ impl Listener {
     }
 }
 
-/// Closes listeners, and returns when their numbers are free again.
+/// Closes listeners, and returns when their port numbers are free again.
 pub(in crate::builtin) async fn close(listeners: impl IntoIterator<Item = Listener>) {
     for mut listener in listeners {
         listener.pause().await;
@@ -170,7 +172,8 @@ pub(in crate::builtin) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
         return Err(io::ErrorKind::AddrInUse.into());
     }
     let (socket, _) = net::namespace::tcp_socket(address, None)?;
-    // Otherwise connections of a former process in TIME_WAIT keep the port for a minute.
+    // Without `SO_REUSEADDR`, a previous process's connections in TIME_WAIT block the port for a
+    // minute.
     socket.set_reuseaddr(true)?;
     if address.is_ipv6() && address.ip().is_unspecified() {
         SockRef::from(&socket).set_only_v6(false)?;
@@ -198,16 +201,18 @@ pub(in crate::builtin) fn adopt(listener: std::net::TcpListener) -> Option<TcpLi
     TcpListener::from_std(listener).ok()
 }
 
-/// Takes a socket from the runtime, for a successor. Its listener has paused.
+/// Deregisters a socket from the tokio runtime, to pass it to the next proxy. Its listener must be
+/// paused.
 pub(in crate::builtin) fn into_std(listener: Arc<TcpListener>) -> Option<std::net::TcpListener> {
     Arc::into_inner(listener)?.into_std().ok()
 }
 
-/// Connections that can be ended together.
+/// Group of connections that can be closed together.
 #[derive(Debug, Clone)]
 pub(in crate::builtin) struct Tether {
     cut: CancellationToken,
-    /// Ends the connections that are open at that moment, also those of other tethers.
+    /// When notified, closes the connections that are open at that moment, in every group that
+    /// shares it.
     interruption: Arc<Notify>,
     watchers: TaskTracker,
 }
@@ -222,7 +227,8 @@ impl Tether {
         }
     }
 
-    /// A task of its own waits for the cut, so that the connection pays nothing for each request.
+    /// Adds a connection to the group. A separate task waits for the close signal, so that it costs
+    /// the connection nothing per request.
     fn hold(&self, connection: JoinHandle<()>) {
         let connection = AbortOnDropHandle::new(connection);
         let cut = self.cut.clone().cancelled_owned();
@@ -236,7 +242,7 @@ impl Tether {
         });
     }
 
-    /// Ends the connections that are still open after this time.
+    /// Waits up to `time` for the connections to finish, and then closes the rest.
     #[cfg(target_os = "linux")]
     pub(in crate::builtin) async fn cut_after(&self, time: std::time::Duration) {
         self.watchers.close();
@@ -246,7 +252,7 @@ impl Tether {
     }
 }
 
-/// Acceptance of the connections of one TCP socket.
+/// Accepts the connections of one TCP socket and spawns a task for each.
 #[derive(Debug, Clone)]
 struct Clients {
     port: Arc<ServedPort>,
@@ -271,11 +277,12 @@ impl Clients {
                     return;
                 }
                 Err(error) => handle_accept_error(&error, &self.port, &self.shared).await,
-                // The accepted connection waits for its turn, and the others wait in the listen queue.
+                // The accepted connection waits for a permit, and the others wait in the listen
+                // queue.
                 Ok(client) => tokio::select! {
                     biased;
                     permit = wait_for_turn(self.port.address, &self.shared) => self.serve(client, permit),
-                    // The client is accepted already, so no successor could serve it.
+                    // The client is already accepted, so the next proxy could not serve it.
                     () = &mut stopped => return self.serve(client, None),
                 },
             }
@@ -294,8 +301,8 @@ impl Clients {
     }
 
     fn serve(&self, client: (TcpStream, SocketAddr), permit: Option<OwnedSemaphorePermit>) {
-        // All steered sockets share one number. A client of that number, or of another socket that has closed, is not one
-        // of this service.
+        // All steered sockets share one port number. Reset clients that connected to that number
+        // directly, or were meant for another socket that has since closed.
         if self.intake == Intake::Steered && client.0.local_addr().ok() != Some(self.port.address) {
             return reset(client.0);
         }
@@ -314,8 +321,8 @@ fn accept_now(socket: &TcpListener) -> Option<(TcpStream, SocketAddr)> {
     Some((client, address.as_socket()?))
 }
 
-/// Starts to serve `client`, until both sides have closed, either fails, or connections are cut off. A client that
-/// waited when its port was closed has no permit.
+/// Spawns a task that serves `client` until both sides have closed, either fails, or connections
+/// are cut off. A client that was still queued when its port was closed has no permit.
 fn start_connection(
     (client, address): (TcpStream, SocketAddr),
     port: &Arc<ServedPort>,
@@ -362,7 +369,7 @@ async fn handle_accept_error(error: &io::Error, port: &ServedPort, shared: &Shar
     if lock(&shared.accept_failure).begins(Instant::now()) {
         tracing::warn!(address = %port.address, %error, remedy = "raise the limit of open files", "cannot accept connections; trying again");
     }
-    // The listener stays ready: without a pause the loop would spin.
+    // The listener stays readable, so without a delay the accept loop would spin.
     shared.wait_for_descriptor().await;
 }
 

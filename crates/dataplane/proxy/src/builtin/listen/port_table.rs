@@ -1,7 +1,7 @@
 //! The ServicePorts of the built-in proxy with their listeners. All sockets open and close here, a batch at a time.
 //!
-//! A port that changes its way gets the new socket first, then the kernel learns of it, and then the old socket accepts
-//! its last clients. So no client is refused.
+//! When a port changes its interception mode, the new socket is opened first, then the kernel is
+//! reconfigured, and then the old socket accepts its last clients. So no client is refused.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -24,10 +24,12 @@ use crate::builtin::{
     udp::ServiceSocket,
 };
 
-/// Time for which a port answers 503 after it has lost its route, or in tcp mode refuses clients. Most often its service is
-/// being restarted, and a program of this host that has the number must not get the clients meanwhile.
+/// How long a port that has lost its route keeps responding with 503, or in tcp mode refusing
+/// clients. Usually its service is being restarted, and a local process on the same port number
+/// must not get the clients meanwhile.
 const VACANT_HOLD: Duration = Duration::from_secs(60);
-/// Time for the handshakes that a socket has begun, after the kernel has turned to another one.
+/// Time for the TCP handshakes in progress on a socket to finish, after the kernel has switched to
+/// another socket.
 const LAST_HANDSHAKES: Duration = Duration::from_millis(20);
 
 /// Open sockets by ServicePort.
@@ -37,7 +39,7 @@ pub struct Listeners {
     pub tcp: BTreeMap<u16, std::net::TcpListener>,
     /// UDP sockets.
     pub udp: BTreeMap<u16, std::net::UdpSocket>,
-    /// UDP sockets with another number, to which datagrams are redirected.
+    /// UDP sockets bound to another port number, to which datagrams are redirected.
     pub redirected_udp: BTreeMap<u16, std::net::UdpSocket>,
 }
 
@@ -52,15 +54,15 @@ pub(in crate::builtin) struct Ports {
     entries: BTreeMap<PortKey, Entry>,
     /// See [`Routes::vacant`].
     vacant: Arc<BTreeMap<PortKey, Placement>>,
-    /// Ports in tcp mode that the routes no longer name, each with the time of that.
+    /// Ports in tcp mode that are no longer in the routes, each with the time of its removal.
     held: BTreeMap<PortKey, (Placement, Instant)>,
-    /// Sockets of a predecessor, until the first routes.
+    /// Sockets inherited from the previous proxy, kept until the first routes are applied.
     inherited: Listeners,
-    /// UDP sockets that receive nothing more. The last replies of their sessions pass over them.
+    /// UDP sockets that no longer receive, but still send the last replies of their sessions.
     replying: Vec<(Arc<ServedPort>, Arc<ServiceSocket>)>,
 }
 
-/// One port.
+/// One ServicePort with its listeners and their state.
 #[derive(Debug)]
 pub(in crate::builtin) struct Entry {
     pub(in crate::builtin) port: Arc<ServedPort>,
@@ -70,13 +72,13 @@ pub(in crate::builtin) struct Entry {
     twin: Twin,
 }
 
-/// A port at [`Ports::twin_bind`].
+/// Listener of a port on the secondary address, [`Ports::twin_bind`].
 #[derive(Debug)]
 enum Twin {
-    /// The port is closed at the first address, or the machine lacks the second.
+    /// The port is closed on the primary address, or the machine lacks the secondary address.
     Absent,
     Open(Box<Listener>),
-    /// Another program has it.
+    /// Another process has bound the port on the secondary address.
     Taken,
 }
 
@@ -165,7 +167,8 @@ impl Ports {
         served.count() + self.opener.descriptors()
     }
 
-    /// Waits until a program has changed nf_tables, which calls for a [check](Self::check). Cancel safe.
+    /// Waits until a process has changed nf_tables, which calls for a [check](Self::check). Cancel
+    /// safe.
     pub(in crate::builtin) async fn firewall_changed(&mut self) {
         self.opener.redirects.firewall_changed().await;
     }
@@ -200,14 +203,16 @@ impl Ports {
                     self.held.insert(*key, (*placement, Instant::now()));
                 }
             }
-            // A port that still answers 503 has gone to a service in tcp mode.
+            // A port that is now vacant but still responds with 503 has passed to a service in tcp
+            // mode, so close it.
             gone.extend(
                 self.vacant
                     .keys()
                     .filter(|key| self.entries.contains_key(key)),
             );
         }
-        // A proxy without a predecessor begins with empty routes that have no number.
+        // A proxy without a predecessor starts with empty routes numbered 0, which do not count as
+        // the first.
         let is_first = !self.opener.has_announced && routes.number > 0;
         if is_first || are_vacancies_new || !unplaced.is_empty() || !gone.is_empty() {
             changed.extend(&gone);
@@ -238,7 +243,7 @@ impl Ports {
         self.report_redirects();
     }
 
-    /// Gives a port its route. Returns whether its socket may have to change.
+    /// Sets the route of a port. Returns whether its socket may have to change.
     fn route(&mut self, key: PortKey, route: &Route) -> bool {
         let placement = route.placement;
         if let Some(entry) = self.entries.get_mut(&key) {
@@ -261,7 +266,7 @@ impl Ports {
         true
     }
 
-    /// Takes the route from a port. Returns whether the port closes at once.
+    /// Removes the route of a port. Returns whether the port closes immediately.
     fn unroute(&mut self, key: PortKey) -> bool {
         let Some(entry) = self.entries.get(&key) else {
             return false;
@@ -324,7 +329,8 @@ impl Ports {
                 placement => placement.preferred() == Some(Intake::Steered),
             });
         }
-        // Otherwise a container may be about to start, and cannot wait for the number.
+        // Wait only if steering has changed: in other cases a container may be about to start, and
+        // needs the port number immediately.
         if has_steering_changed {
             tokio::time::sleep(LAST_HANDSHAKES).await;
         }
@@ -344,7 +350,8 @@ impl Ports {
             return entry.listener.take();
         };
         let current = entry.listener.as_ref().map(|listener| listener.intake);
-        // A new agent may not know yet that a container needs the number, and a redirection does no harm.
+        // Keep an existing redirect: a new agent may not know yet that a container needs the port
+        // number, and the redirect does no harm.
         let is_harmless = (current, wanted) == (Some(Intake::Redirected), Intake::Direct);
         if current == Some(wanted) || is_harmless {
             entry.state = ListenState::Listening;
@@ -363,8 +370,9 @@ impl Ports {
         }
     }
 
-    /// Opens a port at the second address while it is open at the first. Otherwise it would take the clients of `localhost` from
-    /// the program that has the first. Returns the listener that it no longer needs.
+    /// Opens a port on the secondary address, but only while it is open on the primary one:
+    /// otherwise it would take `localhost` clients from the process that has the primary. Returns
+    /// the listener that is no longer needed.
     fn place_twin(&mut self, key: PortKey) -> Option<Listener> {
         let address = SocketAddr::new(self.twin_bind?, key.1);
         let entry = self.entries.get_mut(&key)?;
@@ -419,8 +427,9 @@ impl Ports {
         }
     }
 
-    /// Returns the sockets for a successor. It opens its own steered sockets and redirected TCP sockets, and a released one
-    /// its own redirected UDP sockets too. So this proxy serves all of those until [`Self::close_all`].
+    /// Returns the sockets to pass to the next proxy. That proxy opens its own steered sockets and
+    /// redirected TCP sockets, and released versions also their own redirected UDP sockets. So this
+    /// proxy keeps serving all of those until [`Self::close_all`].
     pub(in crate::builtin) async fn hand_over(&mut self) -> Listeners {
         let mut listeners = Listeners::default();
         for ((_, number), entry) in &mut self.entries {
@@ -450,7 +459,7 @@ impl Ports {
         listeners
     }
 
-    /// Leaves the redirected ports to a successor, which may have no table of its own.
+    /// Leaves the redirected ports to the next proxy, which may have no nftables table of its own.
     pub(in crate::builtin) async fn release_redirects(&mut self) {
         self.opener.redirects.release().await;
     }
@@ -480,13 +489,14 @@ impl Ports {
         }
     }
 
-    /// Closes the UDP sockets whose last session has ended, so that a container can publish their numbers.
+    /// Closes the UDP sockets whose last session has ended, so that a container can publish their
+    /// port numbers.
     pub(in crate::builtin) fn close_unused(&mut self) {
         self.replying
             .retain(|(port, _)| port.counts.open.load(Relaxed) > 0);
     }
 
-    /// Removes the tables of nf_tables, which translated connections need until their end.
+    /// Removes the nftables tables. Call it last: NATed connections need them until they close.
     pub(in crate::builtin) async fn remove_tables(&mut self) {
         self.opener.redirects.remove().await;
     }

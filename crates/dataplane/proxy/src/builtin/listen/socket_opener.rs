@@ -1,6 +1,7 @@
 //! Sockets of ServicePorts, and the three ways in which clients reach them: see [`Intake`].
 //!
-//! A [`Placement`] asks for a way, and names the fallback for a kernel that refuses to steer.
+//! A [`Placement`] names the preferred interception mode, and the fallback if the kernel does not
+//! support steering.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -20,35 +21,35 @@ use crate::builtin::{ListenError, udp::ServiceSocket};
 #[cfg(target_os = "linux")]
 use crate::{nft::redirects::Redirects, steering::Steering};
 
-/// Target of a redirection that refuses clients: no socket can have this number.
+/// Redirect target that makes the kernel refuse clients, since no socket can be bound to port 0.
 const NOWHERE: u16 = 0;
 
-/// Opens sockets, and tells the kernel about them.
+/// Opens the sockets of ServicePorts, and sets up steering and redirects for them in the kernel.
 #[derive(Debug)]
 pub(super) struct Opener {
     bind: IpAddr,
     steering: SteeringState,
     pub(super) redirects: Redirects,
-    /// Whether the kernel knows the ports of this proxy. Until then, the tables of a killed one keep other programs from
-    /// their clients.
+    /// Whether this proxy has configured the kernel for its ports. Until then, the nftables tables
+    /// of a killed proxy stay, and keep other processes from getting its clients.
     pub(super) has_announced: bool,
 }
 
 #[derive(Debug)]
 enum SteeringState {
-    /// No port has asked for it yet.
+    /// No port has needed steering yet.
     Unneeded,
     Attached(Box<Steering>),
-    /// The kernel has refused the program, or a successor has the ports.
+    /// The kernel has rejected the BPF program, or the next proxy has taken over the ports.
     Unavailable,
 }
 
-/// A port as the kernel has to know it.
+/// Where the kernel should deliver the traffic of a port.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Receiver {
-    /// It has a socket with this number.
+    /// To a socket with this interception mode and port number.
     Socket(Intake, u16),
-    /// Its service has no instance.
+    /// Nowhere: the port's service has no instance.
     Vacant,
 }
 
@@ -62,7 +63,7 @@ impl Opener {
         }
     }
 
-    /// Returns the way for a port; `None` if it gets no socket.
+    /// Returns the interception mode for a port; `None` if it gets no socket.
     pub(super) fn intake(&mut self, placement: Placement) -> Option<Intake> {
         match placement.preferred() {
             Some(Intake::Steered) if self.steering().is_none() => placement.fallback(),
@@ -80,7 +81,8 @@ impl Opener {
         let opened = match intake {
             Intake::Direct => self.bind(protocol, number),
             Intake::Redirected => {
-                // Connection tracking keeps the translation of a UDP sender, so the former number serves it best.
+                // Connection tracking keeps the NAT entry of a UDP sender, so prefer the previous
+                // port number.
                 let former = self.redirects.last_target(port).unwrap_or(0);
                 self.bind(protocol, former)
                     .or_else(|_| self.bind(protocol, 0))
@@ -103,14 +105,16 @@ impl Opener {
         }
     }
 
-    /// Tells the kernel about all ports at once: a commit for each would take seconds for a range of ports.
+    /// Configures steering and redirects for all ports at once: a commit for each would take
+    /// seconds for a range of ports.
     pub(super) fn announce(&mut self, ports: &[(PortKey, Placement, Receiver)]) {
         let mut targets = BTreeMap::new();
         let (mut steered, mut refused) = (BTreeSet::new(), BTreeSet::new());
         let mut needs_table = false;
         for &(port, placement, receiver) in ports {
             let target = match receiver {
-                // The translation to itself keeps the connections from Docker's translation of a published port.
+                // Redirecting the port to itself keeps Docker's DNAT for a published port from
+                // taking the connections.
                 Receiver::Socket(Intake::Steered, _) => {
                     steered.insert(port.1);
                     port.1
@@ -119,7 +123,7 @@ impl Opener {
                     needs_table = true;
                     number
                 }
-                // Its senders may still have an earlier translation.
+                // UDP senders may still have a NAT entry from an earlier redirect.
                 Receiver::Socket(Intake::Direct, number) if port.0 == Protocol::Udp => number,
                 Receiver::Socket(Intake::Direct, _) => continue,
                 Receiver::Vacant => match self.intake(placement) {
@@ -145,7 +149,7 @@ impl Opener {
         self.has_announced = true;
     }
 
-    /// Repairs the announcements after changes by other programs.
+    /// Repairs steering and redirects after changes by other processes.
     pub(super) fn check(&mut self) {
         if let SteeringState::Attached(steering) = &mut self.steering {
             steering.mark();
@@ -190,7 +194,7 @@ impl Opener {
     }
 }
 
-/// Opens a socket at this very address.
+/// Opens a socket that is bound directly to `address`.
 pub(super) fn bind(protocol: Protocol, address: SocketAddr) -> io::Result<OpenSocket> {
     Ok(match protocol {
         Protocol::Tcp => OpenSocket::Tcp(Arc::new(listener::bind(address)?)),

@@ -1,4 +1,5 @@
-//! One call from its beginning to its end. Whatever happens to it, it counts once, and as one error at most.
+//! Metrics of one call (a request or a connection) from start to end. Whatever happens, it counts
+//! once, and as at most one error.
 
 use std::{
     sync::Arc,
@@ -27,7 +28,7 @@ pub(in crate::builtin) struct Call<'a> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Stage {
     Waiting,
-    /// Still waiting, and listed in its meters.
+    /// Still waiting, and reported as overdue in its meters.
     Overdue,
     /// The response has begun, and may still break.
     Answered,
@@ -40,7 +41,8 @@ pub(in crate::builtin) enum ClientDeadline {
     Unknown,
     /// A gRPC call with a deadline. If it is cancelled from this time on, its status is `DEADLINE_EXCEEDED`.
     At(Instant),
-    /// A gRPC call without one. It may be a subscription, whose response can begin at any time.
+    /// A gRPC call without a deadline. It may be a subscription, whose response can begin at any
+    /// time.
     Never,
 }
 
@@ -99,7 +101,7 @@ impl<'a> Call<'a> {
 
     pub(in crate::builtin) fn fail(&mut self) {
         self.end_wait(Instant::now());
-        // A call that is over has had its error, or has succeeded.
+        // A finished call has already been counted as an error or a success.
         if self.stage == Stage::Answered {
             for meter in self.meters() {
                 meter.count_error();
@@ -121,7 +123,7 @@ impl<'a> Call<'a> {
             return;
         }
         self.stage = Stage::Answered;
-        // Only now, so that a retried request counts for its last instance alone.
+        // Counted only now, so that a retried request counts for its last instance alone.
         if let Some(instance) = &self.instance {
             instance.count_call();
         }

@@ -14,7 +14,7 @@ use crate::{
     lock,
 };
 
-/// Instance that has the address of an endpoint now.
+/// The instance that currently has an endpoint's address, with its meter.
 #[derive(Debug)]
 pub(in crate::builtin) struct Holder {
     pub(in crate::builtin) name: InstanceName,
@@ -29,7 +29,7 @@ pub(in crate::builtin) struct Meter {
     errors: AtomicU64,
     /// Allocated by the first response.
     latency: OnceLock<Box<AtomicHistogram>>,
-    /// Numbers of overdue requests by their start.
+    /// Number of overdue requests, by start time.
     overdue: Mutex<BTreeMap<Instant, u64>>,
 }
 

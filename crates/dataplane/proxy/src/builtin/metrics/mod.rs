@@ -1,4 +1,5 @@
-//! Counters that connections and requests update. They know no port or endpoint: those own them.
+//! Counters that connections and requests update. Ports and endpoints own them; the counters do not
+//! refer back.
 
 pub(super) mod call;
 pub(super) mod call_meter;

@@ -38,7 +38,7 @@ impl PortCounters {
     }
 }
 
-/// Adds one to a count until dropped.
+/// Guard that adds one to a counter until it is dropped.
 pub(in crate::builtin) struct Tally<'a>(&'a AtomicU64);
 
 impl<'a> Tally<'a> {

@@ -1,24 +1,27 @@
-//! Clients that a stand-in refuses. They reach no socket, so only the kernel counts them: in a network without an open port,
-//! each reset that it sends is a refusal. Reading that counter needs no privilege, and works with stand-ins of all versions.
+//! Counts the connections that a stand-in refuses. They reach no socket, so only the kernel counts
+//! them: in a network namespace without an open port, every TCP reset sent is a refused connection.
+//! Reading that counter needs no privilege, and works with stand-ins of all versions.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::PathBuf};
 
 use crate::calls::Calls;
 
-/// The refusals of one stand-in.
+/// Counts the refused connections of one stand-in.
 #[derive(Debug)]
 pub(in crate::builtin) struct Refusals {
     service: String,
-    /// The counters of its network. An open file would keep that network alive.
+    /// Path of the SNMP counters of the stand-in's network namespace. An open file would keep the
+    /// namespace alive.
     path: PathBuf,
-    /// Resets until the last look; `None` while resets have other causes.
+    /// Value of the reset counter at the last read; `None` while resets can have other causes.
     resets: Option<u64>,
-    /// Refusals since the last reading.
+    /// Refused connections since the last reading.
     count: u64,
 }
 
 impl Refusals {
-    /// Returns `None` unless the process is visible, and has a network of its own.
+    /// Creates the counter for a stand-in's process. Returns `None` unless the process is visible
+    /// and has its own network namespace.
     pub(in crate::builtin) fn of_process(process: i32, service: &str) -> Option<Self> {
         let path = PathBuf::from(format!("/proc/{process}/net/snmp"));
         let own = fs::metadata("/proc/self/net/snmp").ok()?;
@@ -34,7 +37,7 @@ impl Refusals {
         }
     }
 
-    /// Begins or ends a time in which all clients are refused.
+    /// Starts or ends a period in which the stand-in refuses all clients.
     pub(in crate::builtin) fn set_refusing(&mut self, is_refusing: bool) {
         if !is_refusing {
             self.update();
@@ -65,7 +68,8 @@ impl Refusals {
         }
     }
 
-    /// The counters of TCP are a line of names and a line of values, and include IPv6.
+    /// Reads `OutRsts`. The TCP counters are a line of names followed by a line of values, and
+    /// include IPv6.
     fn read(&self) -> Option<u64> {
         let text = fs::read_to_string(&self.path).ok()?;
         let mut lines = text.lines().filter(|line| line.starts_with("Tcp:"));

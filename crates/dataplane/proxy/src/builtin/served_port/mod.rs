@@ -43,15 +43,16 @@ pub(super) struct ServedPort {
     pub(super) protocol: ObservedProtocol,
     pub(super) outlook_tx: watch::Sender<Outlook>,
     owner: Mutex<RouteInfo>,
-    /// Whether the owner has a stickiness. It spares the requests of other routes the lock.
+    /// Whether the route has sticky sessions. Lets requests on other routes skip the lock on
+    /// `owner`.
     is_sticky: AtomicBool,
     /// Whether this proxy no longer accepts clients for the port. Open connections then end with their next response.
     is_closed: AtomicBool,
-    /// Responses that were malformed or exceeded a limit, for the log.
+    /// Rate-limits the warning about responses that are malformed or exceed a limit.
     rejected_responses: Mutex<RepeatedFailure>,
-    /// Accepted uploads that make no progress, for the log.
+    /// Rate-limits the warning about accepted uploads that make no progress.
     stalled_uploads: Mutex<RepeatedFailure>,
-    /// Accepted uploads whose endpoint closed the connection before their end, for the log.
+    /// Rate-limits the warning about accepted uploads whose endpoint closed the connection early.
     incomplete_uploads: Mutex<RepeatedFailure>,
 }
 
@@ -60,9 +61,9 @@ struct RouteInfo {
     service: String,
     mode: ProxyMode,
     stickiness: Option<Arc<Stickiness>>,
-    /// Endpoints that are this very listener, left out.
+    /// Endpoints that are ignored because they point back at this listener.
     own: BTreeSet<SocketAddr>,
-    /// Time since which there is no route.
+    /// When the port lost its route; `None` while it has one.
     vacant: Option<Instant>,
 }
 
@@ -92,7 +93,7 @@ impl ServedPort {
         self.is_closed.store(is_closed, Relaxed);
     }
 
-    /// Closes the port for good. Its endpoints retire, as no further route will show that one has left.
+    /// Closes the port permanently. Retires its endpoints, since no later route update would do so.
     pub(super) fn retire(&self) {
         self.set_closed(true);
         self.pool.retire();
@@ -134,7 +135,8 @@ impl ServedPort {
     /// their weights.
     pub(super) fn follow(&self, route: &Route) {
         let (mut own, mut weights) = (BTreeSet::new(), BTreeMap::<_, u8>::new());
-        // Containers in one network, or one that has gone and its successor, may have one address.
+        // Several containers can have one address: if they share a network namespace, or if one has
+        // replaced the other.
         let mut residences = HashMap::<_, Option<_>>::new();
         for endpoint in route.instances() {
             let residence = residences.entry(endpoint.address).or_default();
@@ -175,7 +177,7 @@ impl ServedPort {
         let identity = |destination| {
             let endpoint: &Endpoint = holders[&destination];
             let token = balancing.map(|_| endpoint.token());
-            // The instance's own signal also ends when the home moves.
+            // Prefer the instance's own close signal, which also fires when the home moves.
             let own = token.filter(|_| balancing.is_some_and(|balancing| balancing.closes));
             Identity {
                 token: token.unwrap_or(0),
@@ -226,7 +228,7 @@ impl ServedPort {
         lock(&self.owner).vacant.get_or_insert(now);
     }
 
-    /// Time since which there is no route.
+    /// Returns when the port lost its route; `None` while it has one.
     pub(super) fn vacant_since(&self) -> Option<Instant> {
         lock(&self.owner).vacant
     }

@@ -5,8 +5,8 @@ use std::{
     time::Duration,
 };
 
-/// Time without a word from a new client after which the server may be the one to begin. HTTP clients send their
-/// request at once, and people hardly notice it.
+/// How long a new client may stay silent before the proxy assumes that the server may speak first.
+/// HTTP clients send their request immediately, and people hardly notice this delay.
 const SILENCE_MAX: Duration = Duration::from_millis(200);
 
 /// Observations of the protocol of a service.
@@ -17,7 +17,8 @@ pub(in crate::builtin) struct ObservedProtocol {
 }
 
 impl ObservedProtocol {
-    /// Time without a word from a new client after which the server may be the one to begin; `None` if it speaks HTTP.
+    /// Returns how long a new client may stay silent before the proxy assumes that the server may
+    /// speak first; `None` if the service is known to speak HTTP.
     pub(in crate::builtin) fn silence_max(&self) -> Option<Duration> {
         if self.is_http.load(Relaxed) {
             None
@@ -28,7 +29,7 @@ impl ObservedProtocol {
         }
     }
 
-    /// Records a response.
+    /// Records that the service has sent an HTTP response.
     pub(in crate::builtin) fn record_http(&self) {
         // All requests read this, so it is written only once.
         if !self.is_http.load(Relaxed) {
@@ -36,7 +37,7 @@ impl ObservedProtocol {
         }
     }
 
-    /// Forgets what is known, for another service at the port.
+    /// Resets the observations, for when another service takes over the port.
     pub(in crate::builtin) fn forget(&self) {
         self.is_http.store(false, Relaxed);
         self.speaks_first.store(false, Relaxed);

@@ -1,10 +1,11 @@
-//! Ports of stand-ins. A stand-in is a container with the name of a service of a project. It opens the service's ports in
-//! its own network and lends the sockets to this proxy, which serves them like service ports.
+//! Ports of stand-ins. A stand-in is a container that has the name of a project's service. It opens
+//! the service's ports in its own network namespace and passes the sockets to this proxy, which
+//! serves them like service ports.
 //!
 //! The stand-in keeps its sockets. So a hand-over passes none: the old proxy hangs up, the stand-ins connect to the new one,
 //! and clients wait in the sockets meanwhile.
 //!
-//! One more port leads Prometheus to single instances: see [`prometheus_port`].
+//! An additional port lets Prometheus scrape individual instances: see [`prometheus_port`].
 //!
 //! These ports need no access control, since only the containers in the networks of a stand-in and this host reach them.
 
@@ -28,7 +29,7 @@ use super::{StandInsStatus, proxy_state::Shared, served_port::ServedPort};
 /// Maximum number of connected stand-ins. Further ones are closed, and try again.
 const STAND_INS_MAX: usize = 4096;
 
-/// The socket for stand-ins, and their ports.
+/// The Unix socket to which stand-ins connect, and the ports that they have passed to this proxy.
 #[derive(Debug)]
 pub(super) struct StandIns {
     /// Directory of the socket; `None` for an agent without a state directory.
@@ -39,7 +40,7 @@ pub(super) struct StandIns {
 
 #[derive(Debug)]
 enum Entrance {
-    /// The proxy has had no routes yet, and would take every service for absent.
+    /// Not open yet: without routes, the proxy would treat every service as absent.
     Awaited,
     Open(#[expect(dead_code, reason = "it ends the task")] AbortOnDropHandle<()>),
     Failed(String),
@@ -71,7 +72,7 @@ impl StandIns {
     pub(super) fn follow(&mut self, routes: &Routes) {
         self.sessions.services.follow_scrapes(&routes.scrapes);
         self.sessions.services.follow(&routes.named);
-        // Inherited routes have no number.
+        // Routes inherited from the previous proxy are numbered 0, but may still list services.
         let are_known = routes.number > 0 || !routes.named.is_empty();
         if are_known && matches!(self.entrance, Entrance::Awaited) {
             self.open();

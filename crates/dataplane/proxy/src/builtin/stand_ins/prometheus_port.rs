@@ -1,8 +1,10 @@
-//! The scrape port of a stand-in: Prometheus' HTTP service discovery for the instances of its service, and the way to each.
+//! The scrape port of a stand-in: serves Prometheus HTTP service discovery for the instances of its
+//! service, and proxies scrapes to them.
 //!
-//! `GET /targets` lists them. Each target has the address at which the client has asked, and a parameter that names the instance.
-//! So the path, parameters and credentials of a scrape stay those of the user's job. The port leads only to the service of its
-//! stand-in, whose networks therefore still decide about the callers.
+//! `GET /targets` lists the instances. Each target has the address that the client connected to,
+//! and a query parameter that names the instance. So the path, parameters and credentials of a
+//! scrape stay those of the user's job. The port reaches only the stand-in's own service, so the
+//! stand-in's networks still determine who may call it.
 //!
 //! A connection carries one request. Prometheus would reuse it for any other target at the same address.
 //!
@@ -25,15 +27,15 @@ use crate::builtin::{
     upstream::Upstream,
 };
 
-/// Parameter of a scrape with the [`key`] of its target.
+/// Query parameter of a scrape request that selects the target by its [`token`].
 const PARAMETER: &str = "sidecar_target";
-/// Limits of a request. That of Prometheus has five fields, and the user's credentials.
+/// Size limits of a request head. Prometheus sends five header fields, plus the user's credentials.
 const HEAD_BYTES_MAX: usize = 16 * 1024;
 const FIELDS_MAX: usize = 64;
 /// Maximum duration of a connection. Prometheus waits for 10 s by default.
 const SCRAPE_TIME_MAX: Duration = Duration::from_secs(120);
 
-/// The server of one stand-in.
+/// HTTP server on the scrape port of one stand-in.
 #[derive(Debug)]
 pub(super) struct ScrapeServer {
     pub(super) service: String,
@@ -41,19 +43,19 @@ pub(super) struct ScrapeServer {
     pub(super) shared: Arc<Shared>,
 }
 
-/// Outcome of a request head.
+/// What to do with the bytes of a request head received so far.
 #[derive(Debug, PartialEq, Eq)]
 enum Step<'a> {
     /// More bytes are needed.
     Read,
     /// Status line and body of a response of the proxy.
     Respond(&'static str, String),
-    /// The request for an instance.
+    /// Forward this rewritten request to the target instance.
     Forward(&'a ScrapeTarget, Vec<u8>),
 }
 
 impl ScrapeServer {
-    /// Accepts clients, without end.
+    /// Accepts clients until the task is aborted.
     pub(super) async fn run(self, listener: TcpListener) {
         let server = Arc::new(self);
         loop {
@@ -110,7 +112,8 @@ impl ScrapeServer {
         client.write(response.as_bytes()).await
     }
 
-    /// Uses no pool: a scrape is no call, and its failure ejects no endpoint.
+    /// Connects to a target without the endpoint pool: a scrape is not counted as a call, and its
+    /// failure ejects no endpoint.
     async fn connect(&self, target: &ScrapeTarget) -> io::Result<Link> {
         let no_way = || io::Error::other("its host is dead, or has no tunnel");
         let destination = target.destination().ok_or_else(no_way)?;
@@ -167,7 +170,7 @@ fn token(target: &ScrapeTarget) -> String {
     format!("{instance:x}-{}", target.port)
 }
 
-/// Decides on the bytes that a client has sent so far.
+/// Parses the bytes that a client has sent so far, and decides how to handle the request.
 fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Step<'a> {
     let refuse = |status, text: &str| Step::Respond(status, format!("{text}\n"));
     let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
@@ -235,7 +238,7 @@ fn decide<'a>(bytes: &[u8], service: &str, targets: &'a [ScrapeTarget]) -> Step<
     Step::Forward(target, head)
 }
 
-/// Returns the document for service discovery, with the targets of one `port` or of all.
+/// Returns the JSON body for service discovery, with the targets of one `port` or of all ports.
 fn list(service: &str, targets: &[ScrapeTarget], address: &str, port: Option<u16>) -> String {
     let (project, service) = service.rsplit_once('/').unwrap_or(("", service));
     let quoted = |text: &str| Value::from(text).to_string();

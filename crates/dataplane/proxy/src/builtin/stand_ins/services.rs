@@ -27,18 +27,18 @@ pub(super) struct StandInServices {
 #[derive(Debug, Default)]
 struct StandInService {
     stand_ins: usize,
-    /// See `Message::Hello`.
+    /// Other services that share a name with this one: see `Message::Hello`.
     partners: Vec<String>,
     interruption: Arc<Notify>,
     ports: Vec<(PortKey, Arc<ServedPort>)>,
 }
 
-/// Counts a stand-in of a service until it is dropped.
+/// Registers one stand-in of a service until it is dropped.
 #[derive(Debug)]
 pub(super) struct Registration {
     services: Arc<StandInServices>,
     pub(super) name: String,
-    /// Ends the connections through all stand-ins of the service.
+    /// When notified, closes the connections through all stand-ins of the service.
     pub(super) interruption: Arc<Notify>,
     pub(super) routes_rx: watch::Receiver<Arc<NamedServices>>,
     pub(super) scrapes_rx: watch::Receiver<Arc<ScrapeTargets>>,
@@ -77,7 +77,7 @@ impl StandInServices {
             let mut by_name = lock(&self.by_name);
             let service = by_name.entry(name.clone()).or_default();
             service.stand_ins += 1;
-            // An older stand-in of the service may know none.
+            // An older stand-in of the service may report no partners, so keep the known ones.
             if !partners.is_empty() {
                 service.partners = partners;
             }
@@ -127,7 +127,8 @@ impl StandInServices {
 }
 
 impl Registration {
-    /// Whether a service that shares a name with this one `serves`. Only the newer of two stand-ins may know the other.
+    /// Returns whether `serves` holds for any service that shares a name with this one. Checks both
+    /// directions, since only the newer of two stand-ins may know the other.
     pub(super) fn has_partner(
         &self,
         routes: &NamedServices,
@@ -142,7 +143,8 @@ impl Registration {
         })
     }
 
-    /// Removes the ports without a socket or a connection. A program may listen at another port after each start.
+    /// Removes the ports without a socket or a connection. A service may listen on a different port
+    /// after each start.
     pub(super) fn remove_unused_ports(&self) {
         let mut by_name = lock(&self.services.by_name);
         let Some(service) = by_name.get_mut(&self.name) else {
@@ -163,7 +165,8 @@ impl Registration {
         if let Some((_, port)) = ports.iter().find(|(other, _)| *other == key) {
             return port.clone();
         }
-        // The socket is in another network. At the unspecified address, the port would take connections of this host for loops.
+        // The socket is in another network namespace. With the unspecified address, the port would
+        // mistake connections to this host for loops.
         let port = Arc::new(ServedPort::new((Ipv4Addr::LOCALHOST, key.1).into()));
         apply(&self.routes_rx.borrow(), &self.name, key, &port);
         ports.push((key, port.clone()));

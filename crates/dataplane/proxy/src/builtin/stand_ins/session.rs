@@ -1,8 +1,8 @@
 //! Connection to one stand-in: gets its sockets, and accepts their clients unless these are to wait for an instance.
 //!
-//! A port opens when an instance first serves it, so `nc -z db 5432` waits as it does on one host. It stays open through a
-//! deploy or a move, and closes when its clients have waited in vain. Meanwhile it completes no connection, so such a loop
-//! still waits.
+//! A port opens when an instance first serves it, so `nc -z db 5432` waits as it does on a single
+//! host. It stays open through a deploy or a move, and closes when its clients' wait has timed out.
+//! Meanwhile it completes no TCP handshake, so a loop around `nc -z` keeps waiting.
 
 use std::{
     io,
@@ -38,14 +38,14 @@ use crate::builtin::{
 
 /// Time for a stand-in to say hello.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for open connections when their stand-in stops.
+/// Grace period for open connections when their stand-in stops.
 const LAST_RESPONSES: Duration = Duration::from_secs(1);
 
 struct StandInSession {
     channel: StandInChannel,
     service: Registration,
     shared: Arc<Shared>,
-    /// See [`Message::Hello`].
+    /// Whether the stand-in can close ports on request: see [`Message::Hello`].
     can_close: bool,
     ports: Vec<LentPort>,
     /// The scrape port, which has a server once it is open.
@@ -61,13 +61,13 @@ struct LentPort {
     key: PortKey,
     served: Arc<ServedPort>,
     listener: Listener,
-    /// End of the wait of its clients, while no instance serves it or starts.
+    /// Deadline for waiting clients; set while no instance serves the port or is starting.
     wait_end: Option<Instant>,
-    /// Whether new clients wait in their `connect`.
+    /// Whether the socket ignores connection attempts, so that new clients block in `connect`.
     ignores_connects: bool,
 }
 
-/// The hello of an acceptable stand-in.
+/// Contents of the hello message of an accepted stand-in.
 struct Greeting {
     service: String,
     ports: Vec<PortKey>,
@@ -75,7 +75,7 @@ struct Greeting {
     partners: Vec<String>,
 }
 
-/// Serves a stand-in until it ends, or until `stop`.
+/// Serves a stand-in until it disconnects, or until `stop`.
 pub(super) async fn serve(
     channel: StandInChannel,
     services: Arc<StandInServices>,
@@ -104,11 +104,13 @@ pub(super) async fn serve(
     session.stop_scrapes().await;
     if let Some(Err(error)) = &outcome {
         tracing::debug!(service = session.service.name, %error, "a stand-in has ended");
-        // Its network ends with it. After that, no client would learn that its connection is dead.
-        // A stand-in that stops waits for this proxy. After a kill, the engine takes only some milliseconds.
+        // The stand-in's network namespace disappears with it, and after that no client would learn
+        // that its connection is dead. A stand-in that is stopped waits for this proxy. After a
+        // kill, the Docker daemon removes the network within milliseconds.
         if session.channel.is_closed() {
-            // On one host, the kill of the container with the service's name ends its connections. They may pass the other
-            // stand-in here. A stop leaves those alone, since it is a part of every move.
+            // On a single host, killing the container with the service's name closes its
+            // connections. Here they may run through another stand-in of the service, so close
+            // those too. A normal stop leaves them alone, since it is part of every move.
             session.service.interruption.notify_waiters();
             session.tether.cut_after(Duration::ZERO).await;
         } else {
@@ -126,7 +128,8 @@ pub(super) async fn serve(
             drop(ports);
         });
         if session.can_close {
-            // Open connections stay with this proxy, so it still has to learn of the stand-in's end.
+            // Open connections stay with this proxy, so it must still notice when the stand-in
+            // exits.
             let (channel, tether) = (session.channel, session.tether);
             sys::task::spawn(async move {
                 channel.finish().await;
@@ -191,7 +194,8 @@ impl StandInSession {
                     self.request(*port).await?;
                 }
             }
-            // Not earlier, since the service may turn out to use the number. The port stays, to list no targets.
+            // Open the scrape port only once there are targets, since the service may turn out to
+            // use its number. It then stays open, even to serve an empty list.
             if has_targets {
                 self.request(self.scrape_port).await?;
             }
@@ -201,7 +205,7 @@ impl StandInSession {
             }
             if self.can_close {
                 self.close_unserved(&service, &routes, now).await?;
-                // Only such a stand-in undoes this when its proxy has gone.
+                // Only a stand-in with `can_close` undoes this when its proxy exits.
                 self.ports.iter_mut().for_each(LentPort::delay_connects);
             }
             if let Some(refusals) = &refusals {
@@ -209,7 +213,7 @@ impl StandInSession {
             }
             wait_end = (service.availability == Availability::Down)
                 .then(|| wait_end.unwrap_or(now + ACCEPT_WAIT_MAX));
-            // Without a verdict, the health of the stand-in stays.
+            // If neither message is due, the stand-in keeps its current health status.
             let verdict = match service.availability {
                 Availability::Routed => Some(Message::Routed),
                 _ => wait_end.filter(|end| *end <= now).map(|_| Message::Down),
@@ -230,7 +234,8 @@ impl StandInSession {
         }
     }
 
-    /// Whether its clients are refused for lack of an instance, and have no other service of that name to go on to.
+    /// Returns whether the stand-in refuses all clients because the service is down, and no other
+    /// service of that name can take them.
     fn fails_all_clients(&self, service: &NamedService, routes: &NamedServices) -> bool {
         service.availability == Availability::Down
             && self.ports.iter().all(|port| port.key.0 != Protocol::Tcp)
@@ -248,7 +253,8 @@ impl StandInSession {
             .get(&self.service.name)
             .cloned();
         let targets = targets.unwrap_or_default();
-        // Routes that are inherited from a proxy of 0.4.0 have no targets.
+        // Routes inherited from a 0.4.0 proxy have no scrape targets, so check the service's ports
+        // too.
         let service = self
             .service
             .routes_rx
@@ -277,15 +283,16 @@ impl StandInSession {
             return false;
         };
         server.abort();
-        // It ends only by that abort.
+        // The task ends only through that abort, so its result carries no information.
         let _ = server.await;
         true
     }
 
-    /// Closes the ports whose clients have waited in vain. An announced one stays if it can answer 503, or is one of UDP.
+    /// Closes the ports whose clients' wait has timed out. An announced port stays open if it can
+    /// respond with 503, or is a UDP port.
     ///
-    /// Clients of a name that two services share go on to the other address after a refusal. So they do not wait at all while
-    /// that other service is there.
+    /// If two services share a name, a refused client moves on to the other address. So clients do
+    /// not wait at all while the other service serves the port.
     async fn close_unserved(
         &mut self,
         service: &NamedService,
@@ -311,23 +318,23 @@ impl StandInSession {
             self.ports[index].listener.pause().await;
             let LentPort { key, listener, .. } = self.ports.remove(index);
             if key.0 == Protocol::Tcp {
-                // This accepts the waiting clients, which so count as failed calls.
+                // Closing accepts the waiting clients, so that they count as failed calls.
                 listener::close([listener]).await;
             }
             self.channel.send(&Message::Close(key), None).await?;
-            // A full stand-in has room again.
+            // A stand-in that was at its port limit has capacity again, so retry the failed ports.
             self.failed.clear();
         }
         self.service.remove_unused_ports();
         Ok(())
     }
 
-    /// Gets the socket of a port, once.
+    /// Requests the socket of a port from the stand-in, unless that was done before.
     async fn request(&mut self, port: PortKey) -> io::Result<()> {
         let is_known = self.failed.contains(&port)
             || self.ports.iter().any(|lent| lent.key == port)
             || (port == self.scrape_port && self.scrape_server.is_some());
-        // A full stand-in is still asked, so that its refusal is logged.
+        // A stand-in that is at its port limit is still asked, so that its rejection is logged.
         if is_known || self.ports.len() > PORTS_MAX {
             return Ok(());
         }
@@ -366,7 +373,8 @@ impl StandInSession {
                     "a stand-in cannot open a port"
                 );
             }
-            // Also if this process has no free descriptor. The stand-in connects again.
+            // This also happens if this process has no free descriptor. The stand-in then
+            // reconnects.
             _ => return Err(io::ErrorKind::InvalidData.into()),
         }
         Ok(())
@@ -374,7 +382,7 @@ impl StandInSession {
 }
 
 impl LentPort {
-    /// Accepts its clients, or lets them wait.
+    /// Resumes or pauses the listener, depending on the availability of the service.
     async fn follow(&mut self, service: &NamedService, now: Instant) {
         let is_served = service.serves(self.key);
         let is_down = !is_served && service.availability != Availability::Starting;
@@ -391,7 +399,8 @@ impl LentPort {
         }
     }
 
-    /// Lets new clients wait in their `connect` while the listener pauses. Where the kernel refuses that, they wait after it.
+    /// Makes new clients block in `connect` while the listener is paused. If the kernel does not
+    /// allow that, they wait after connecting.
     fn delay_connects(&mut self) {
         let OpenSocket::Tcp(socket) = &self.listener.socket else {
             return;

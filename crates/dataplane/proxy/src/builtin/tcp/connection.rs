@@ -43,7 +43,8 @@ use crate::{
 #[derive(Debug, Clone, Copy)]
 pub(in crate::builtin) struct Caller {
     pub(in crate::builtin) address: SocketAddr,
-    /// Whether a private route has admitted the connection. Other routes examine no client.
+    /// Whether the connection has passed the access check of a private route. Other routes do not
+    /// check clients.
     pub(in crate::builtin) is_admitted: bool,
 }
 
@@ -59,7 +60,7 @@ impl Caller {
     }
 }
 
-/// Returns whether the private route of `port` admits a client, and records a refusal.
+/// Returns whether the private route of `port` admits a client, and records the rejection if not.
 pub(in crate::builtin) fn admit(origin: ClientAddress, port: &ServedPort, shared: &Shared) -> bool {
     if origin.is_plainly_own(port.address.ip()) {
         return true;
@@ -123,7 +124,7 @@ pub(in crate::builtin) async fn serve_tcp(
     };
     let call = Call::connection(meter, shared.meters.of_instance(selected.upstream()));
     set_socket_options(&client, None);
-    // A failure appears in the relay.
+    // A write error is ignored here, since the relay runs into it too.
     let _ = endpoint.socket().write(early).await;
     relay(client, endpoint, &selected, call, port, shared).await;
 }
@@ -152,8 +153,8 @@ pub(in crate::builtin) async fn relay(
     }
 }
 
-/// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried once, unless the client
-/// [waits](ClientWait) for a silent host.
+/// Connects to the first endpoint that accepts, in the order of the pool. Each endpoint is tried
+/// once, unless the client [waits](ClientWait) for an unresponsive host.
 ///
 /// # Errors
 /// When none accepts before the deadline, or the route no longer admits the client.
@@ -213,7 +214,7 @@ pub(in crate::builtin) async fn dial(
     let mut waited = Duration::ZERO;
     let attempt = loop {
         let attempt = match destination.tunnel {
-            // Boxed, so that a tunnel takes no room in the task of every connection.
+            // Boxed, so that opening a tunnel does not enlarge the task of every connection.
             Some(tunnel) => Box::pin(shared.tunnels.open(address, tunnel.tag, connect_timeout))
                 .await
                 .map(Link::Tunnel),
@@ -235,7 +236,8 @@ pub(in crate::builtin) async fn dial(
         }
     };
     let now = Instant::now();
-    // A slow connect may be one lost packet. If the routes have changed too, this host was probably cut off.
+    // A slow connect may mean just one lost packet. If the routes have changed too, this host was
+    // probably partitioned from the network.
     if now - began >= SLOW_CONNECT && (was_untried || selected.upstream().is_retired()) {
         silence.note_connect(false, now);
     }
@@ -298,7 +300,8 @@ fn create_socket(instance: &Upstream, shared: &Shared) -> io::Result<(TcpSocket,
         address, residence, ..
     } = instance.destination;
     let (socket, address) = tcp_socket(address, shared.namespaces.get(address.ip()))?;
-    // Saves the wait for an unused address, and its next owner an empty connection.
+    // Checking before the connect avoids waiting on an unused address, and spares its next owner an
+    // empty connection.
     residence::confirm(residence, &socket)?;
     residence::confine(residence, &socket, address);
     Ok((socket, address))

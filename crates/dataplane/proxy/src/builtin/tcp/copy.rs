@@ -33,10 +33,11 @@ use crate::builtin::{
 
 /// Time for the last data of an endpoint that has stopped reading to reach the client, before the reset.
 const LAST_DATA_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time in which a working endpoint answers or closes, after its client has given up.
+/// Time within which a working endpoint responds or closes after its client has given up.
 const REACTION_TIMEOUT: Duration = Duration::from_secs(1);
-/// Maximum number of bytes moved by one pair of calls: large enough that the calls cost little beside the copy, small
-/// enough for a processor's cache. A tunnel, which cannot splice, takes [`CALL_BYTES_MAX`]. One buffer per thread.
+/// Maximum number of bytes moved by one read and write: large enough that the system calls cost
+/// little compared to the copy, small enough for the CPU cache. A tunnel, which cannot splice, uses
+/// [`CALL_BYTES_MAX`]. There is one buffer per thread.
 const CHUNK_BYTES: usize = 64 * 1024;
 
 thread_local! {
@@ -92,11 +93,13 @@ impl From<CopyError> for io::Error {
     }
 }
 
-/// Time since which the client of a connection may be waiting for the endpoint: that of its last bytes, unless the endpoint
-/// has sent some since. One task uses it; it is atomic so that the task can change its thread.
+/// Tracks how long a client may have been waiting for the endpoint: since its last bytes, unless
+/// the endpoint has sent data after them. Only one task uses it; it is atomic so that the task can
+/// move between threads.
 struct Wait {
     connected: Instant,
-    /// After the connect. The endpoint may have to speak first.
+    /// Start of the wait, in milliseconds after `connected`. Initially 0, since the endpoint may
+    /// have to speak first.
     since_millis: AtomicU64,
 }
 
@@ -129,8 +132,9 @@ impl Wait {
 /// Copies until both sides have closed their half, or until either fails. There is no time limit, except for the loss of
 /// the endpoint's host.
 ///
-/// The `call` fails if the endpoint breaks the connection, or if the client gives up and the endpoint does not react. A
-/// receiver of one-way traffic never answers either, but it closes after its client.
+/// The `call` fails if the endpoint breaks the connection, or if the client gives up and the
+/// endpoint does not react. A receiver of one-way traffic never responds either, but it closes when
+/// its client does.
 ///
 /// # Errors
 /// The first failure of either direction. The other direction is then interrupted in the middle.
@@ -157,7 +161,8 @@ pub(in crate::builtin) async fn copy_bidirectional(
             sent = &mut up => match sent {
                 // The endpoint may have sent the reason, such as a response to an upload that is too large.
                 Err(CopyError::To(error)) => {
-                    // A write after the endpoint's orderly end is a broken pipe.
+                    // Only a reset is a failure: a write after the endpoint's graceful close yields
+                    // a broken pipe.
                     fail_if(error.kind() == ErrorKind::ConnectionReset, &mut call);
                     is_broken.store(true, Relaxed);
                     let _ = Box::pin(timeout(LAST_DATA_TIMEOUT, down)).await;
@@ -199,18 +204,19 @@ fn fail_if(has_failed: bool, call: &mut Option<&mut Call<'_>>) {
     }
 }
 
-/// Fails once the endpoint has left the routes and its host is gone. A running host acknowledges, even if its agent or
-/// the instance has ended.
+/// Fails once the endpoint has left the routes and its host is gone. A running host still sends
+/// ACKs, even if its agent or the instance has exited.
 async fn lose_host(endpoint: Socket<'_>, upstream: &Upstream) -> io::Result<()> {
     upstream.retired.cancelled().await;
     let endpoint = endpoint.tcp();
     set_keepalive(endpoint, &KEEPALIVE_SHORT);
-    // Boxed, so that it takes no room in the task of every connection.
+    // Boxed, so that it does not enlarge the task of every connection.
     Box::pin(wait_for_host_loss(endpoint, upstream)).await;
     Err(ErrorKind::TimedOut.into())
 }
 
-/// Passes the sender's end on, unless the connection `is_broken`: a reset that a write has reported reads as an end.
+/// Copies until EOF, and then forwards the EOF unless the connection `is_broken`: once a write has
+/// reported a reset, a read sees a plain EOF.
 async fn copy_one_way(
     from: Socket<'_>,
     to: Socket<'_>,

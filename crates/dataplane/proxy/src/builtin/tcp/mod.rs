@@ -1,4 +1,5 @@
-//! Mode tcp: a [`connection`] reaches an endpoint, and [`copy`] relays its bytes. HTTP shares both for its dialling and upgrades.
+//! Mode tcp: a [`connection`] connects to an endpoint, and [`copy`] relays its bytes. HTTP mode
+//! uses both too, for connecting and for upgrades.
 
 pub(super) mod connection;
 pub(super) mod copy;

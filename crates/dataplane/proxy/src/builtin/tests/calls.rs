@@ -15,11 +15,11 @@ use crate::calls::Calls;
 /// Time after which a client gives up.
 const CLIENT_TIMEOUT: Duration = Duration::from_millis(200);
 
-/// Sums of the readings of one proxy.
+/// Call counts of one proxy, summed over its readings.
 #[derive(Default)]
 pub(super) struct Sums {
     service: Calls,
-    /// Total and errors.
+    /// Total calls and errors of the instance.
     instance: [u64; 2],
 }
 

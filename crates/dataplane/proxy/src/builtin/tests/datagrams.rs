@@ -92,7 +92,7 @@ async fn waiting_sessions_end_before_the_drain_deadline() {
     assert!(stopping.elapsed() < quick().drain_deadline);
 }
 
-/// Endpoint that refuses datagrams: its socket accepts only its own.
+/// Endpoint that refuses datagrams, because its socket is connected to itself.
 async fn refusing() -> (SocketAddr, UdpSocket) {
     let (socket, address) = bind().await;
     socket.connect(address).await.unwrap();
@@ -112,7 +112,7 @@ async fn refused_datagrams_go_to_another_endpoint() {
         let mut rig = Rig::udp(quick(), &endpoints).await;
         for _ in 0..4 {
             let client = rig.udp_client().await;
-            // The proxy runs in this thread: it finds all of them at once.
+            // The proxy runs on this thread, so it receives all datagrams in one batch.
             for datagram in datagrams {
                 SockRef::from(&client).send(datagram.as_bytes()).unwrap();
             }

@@ -26,7 +26,7 @@ pub(super) fn post(length: usize, body: &str) -> String {
     format!("POST / HTTP/1.1\r\nHost: web\r\nContent-Length: {length}\r\n\r\n{body}")
 }
 
-/// The same for a response.
+/// A 200 response with a body of `length` bytes, up to the beginning of the body.
 pub(super) fn ok(length: usize, body: &str) -> String {
     format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n{body}")
 }
@@ -56,7 +56,7 @@ impl Peer {
         endpoint
     }
 
-    /// Rejects the proxy's test for HTTP/2.
+    /// Rejects the proxy's probe for HTTP/2 support.
     async fn reject_http2(&mut self) -> TcpStream {
         let mut endpoint = self.connection().await;
         read_until(&mut endpoint, "PRI * HTTP/2.0").await;
@@ -141,7 +141,7 @@ async fn requests_are_balanced_over_kept_connections() {
         to_first += usize::from(get(&mut client, "!").await.ends_with("one!"));
     }
     assert_eq!(to_first, 3);
-    // Requests are counted when they arrive, and responses when they do.
+    // Requests and responses are each counted on arrival.
     let successes = |endpoint: &EndpointStatus| endpoint.requests.as_ref().unwrap().by_class[1];
     let port = rig.port(|port| each(port, successes) == [3, 3]).await;
     assert_eq!(port.requests_total, 6);
@@ -474,7 +474,7 @@ async fn client_may_pause_anywhere_in_a_request() {
         send(stream, text).await;
     };
     let (rig, mut peer) = Rig::scripted(quick()).await;
-    // Before its first request, the proxy finds out whether the endpoint is the one to speak.
+    // While the client is silent, the proxy connects to see whether the endpoint speaks first.
     let (mut client, _silent) = (rig.connect().await, peer.connection().await);
     for _ in 0..2 {
         send_late(&mut client, "POST /a HTTP/1.1\r\nHo").await;
@@ -511,12 +511,12 @@ async fn kept_connections_make_room_for_waiting_clients() {
     let mut first = rig.connect().await;
     get(&mut first, "one").await;
 
-    // It is served once the first client has been idle for a second.
+    // The second client is served once the first has been idle for a second.
     let mut second = rig.connect().await;
     get(&mut second, "one").await;
     assert_eq!(rest(&mut first).await, "");
 
-    // A busy client leaves with its next response.
+    // A busy client's connection is closed with its next response.
     let mut third = rig.send(GET).await;
     let requests = async { while !get(&mut second, "one").await.contains("connection: close") {} };
     soon("the last response", requests).await;
@@ -566,7 +566,7 @@ async fn idle_client_has_no_buffers() {
 
     let lent = super::super::http::h1::lent;
     for _ in 0..2 {
-        // All tasks run on one thread, which has lent a buffer for the incomplete request.
+        // All tasks run on one thread, from whose pool the incomplete request takes a buffer.
         send(&mut client, "GET /a HTTP/1.1\r\n").await;
         eventually("the beginning", || lent() != 0).await;
         send(&mut client, "Host: web\r\n\r\n").await;

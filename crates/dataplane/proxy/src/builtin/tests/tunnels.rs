@@ -72,7 +72,7 @@ impl Host {
         KeyPair::new(&self.host_key()).fingerprint
     }
 
-    /// Makes it like a host of version 0.3.0.
+    /// Makes the host behave like version 0.3.0, which has no host key.
     async fn drop_host_key(&mut self) {
         self.change(|tunnels| tunnels.trust.host_key = None).await;
     }
@@ -314,7 +314,8 @@ async fn streams_survive_key_changes_until_a_host_has_only_a_retired_key() {
 async fn stream_of_a_client_that_cannot_be_called_survives_key_changes() {
     let mut pair = Pair::start(ProxyMode::Tcp).await;
     pair.near._accepting.abort();
-    // The witness has no new key, so the end of its stream shows that the time for proofs is over.
+    // The witness has no new key, so the end of its stream shows that the timeout for proving a key
+    // has passed.
     let mut witness = Host::start().await;
     let instance = pair.instance.local_addr().unwrap();
     let (mut client, mut server) = stream_after_key_changes(&mut pair).await;
@@ -353,7 +354,8 @@ async fn expelled_host_loses_its_streams_and_gets_no_others_despite_a_valid_key(
     }
 }
 
-/// A guest whose own routes are of its choosing, a member with an instance, and another host with one.
+/// Three hosts: a guest that chooses its own routes, a member with an instance, and another host
+/// with an instance.
 #[tokio::test]
 async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
     let [mut guest, mut member, mut far] = [
@@ -424,7 +426,7 @@ async fn member_leads_a_guest_only_to_its_services_and_only_in_its_time() {
         "only guests are led on"
     );
 
-    // No further routes come: the agent may be away.
+    // No further routes are sent, as when the agent is down.
     guest.route(ProxyMode::Tcp, vec![relayed.clone()]).await;
     let mut open = guest.rig.connect().await;
     ping(&mut open).await;

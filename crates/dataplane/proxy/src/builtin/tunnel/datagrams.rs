@@ -1,4 +1,5 @@
-//! UDP sessions in a stream. All sessions with one instance share a stream, so a session costs no connection.
+//! UDP sessions multiplexed over a tunnel stream. All sessions with one instance share a stream, so
+//! a session needs no connection of its own.
 //!
 //! A message is a session's number (4 bytes), a length (2 bytes), and a datagram. The length [`CLOSE`] stands for no datagram:
 //! the client ends the session, or the server reports that the instance refuses it. Datagrams that find a full queue are
@@ -25,7 +26,7 @@ use tokio_util::sync::CancellationToken;
 use super::{Channel, Stream, Tunnels};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
-/// Length that no datagram has.
+/// Reserved length value that marks the end of a session instead of a datagram.
 const CLOSE: u16 = u16::MAX;
 const HEADER_BYTES: usize = 6;
 /// Maximum size of the messages that wait for the stream.
@@ -43,15 +44,15 @@ pub(in crate::builtin) struct Session {
     replies_rx: Mutex<mpsc::Receiver<Vec<u8>>>,
 }
 
-/// Place of the stream that new sessions with an endpoint use.
+/// Holds the stream that new UDP sessions with an endpoint share.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct CarrierSlot(Mutex<Weak<Carrier>>);
 
-/// Client side of a stream.
+/// Client side of a stream that carries UDP sessions.
 #[derive(Debug, Default)]
 struct Carrier {
     queue: Queue,
-    /// By number; `None` after the end of the stream.
+    /// Sessions by number; `None` once the stream has ended.
     sessions: Mutex<Option<HashMap<u32, SessionHandle>>>,
     next_number: AtomicU32,
     /// Whether new sessions need another stream.
@@ -60,7 +61,8 @@ struct Carrier {
     sent: Notify,
 }
 
-/// A session as its stream knows it. Dropping it without a refusal makes the session start again.
+/// The stream's handle to one session. Dropping it without cancelling `refused` makes the session
+/// restart on another stream.
 #[derive(Debug, Clone)]
 struct SessionHandle {
     replies_tx: mpsc::Sender<Vec<u8>>,
@@ -68,7 +70,7 @@ struct SessionHandle {
     has_reply: bool,
 }
 
-/// Messages for the other side.
+/// Encoded messages that wait to be sent to the peer.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct Queue {
     bytes: Mutex<Vec<u8>>,
@@ -127,7 +129,7 @@ impl Session {
         }
     }
 
-    /// Returns whether the queue has taken the datagram.
+    /// Queues a datagram. Returns `false` if it was dropped.
     pub(in crate::builtin) fn send(&self, datagram: &[u8]) -> bool {
         self.carrier.sent.notify_one();
         self.carrier.queue.push(self.number, Some(datagram))
@@ -200,9 +202,10 @@ impl Carrier {
         }
     }
 
-    /// Moves new sessions, and those without a reply, to another stream when a firewall has forgotten this one. The others
-    /// would lose their socket at the instance, so they wait until the stream fails: the network may only have paused.
-    /// Completes if no session is left then.
+    /// When a firewall has dropped its state for this stream, moves new sessions, and those without
+    /// a reply yet, to another stream. The other sessions would lose their socket at the instance,
+    /// so they stay until the stream fails: the outage may be temporary. Completes if no session is
+    /// left.
     async fn leave_if_forgotten(&self, stream: &Stream, tunnels: &Tunnels) {
         loop {
             self.sent.notified().await;
@@ -274,11 +277,12 @@ pub(super) fn next_message<'a>(bytes: &mut &'a [u8]) -> Option<(u32, Option<&'a 
 }
 
 impl Queue {
-    /// Adds a datagram, or the end of a session. Returns `false` if there is no room.
+    /// Adds a datagram, or the end of a session. Returns `false` if the queue is full.
     pub(in crate::builtin) fn push(&self, number: u32, datagram: Option<&[u8]>) -> bool {
         let length = datagram.map_or(Ok(CLOSE), |datagram| u16::try_from(datagram.len()));
         let mut bytes = lock(&self.bytes);
-        // Ends have more room: without its end, a session keeps a socket for as long as the stream lasts.
+        // Close messages get a higher limit: if one is lost, its session holds a socket for as long
+        // as the stream lasts.
         let most = QUEUE_BYTES_MAX * if datagram.is_some() { 1 } else { 2 };
         let Some(length) = length.ok().filter(|_| bytes.len() < most) else {
             return false;

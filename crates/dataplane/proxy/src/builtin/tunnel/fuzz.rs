@@ -30,7 +30,7 @@ static KEYRING: LazyLock<Keyring> = LazyLock::new(|| {
     Keyring::new(&[net::host_key::derive_key(b"fuzz")], None).expect("a valid key")
 });
 
-/// Contents of a connection.
+/// Decoded contents of a tunnel connection.
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Contents {
     complete: Vec<Vec<u8>>,
@@ -137,7 +137,8 @@ async fn echo(
     contents
 }
 
-/// A second decoder of frames, which has all bytes at once. Its numbers are those of the released protocol.
+/// Reference decoder of frames, which gets all bytes at once. It hard-codes the constants of the
+/// released protocol.
 fn decode(mut plain: &[u8]) -> Contents {
     let mut contents = Contents::default();
     while let Some((&header, rest)) = plain.split_first_chunk() {

@@ -1,5 +1,6 @@
-//! Tunnels of guests. A member lets a guest use the ports of its services until its invitation ends. A guest moves between
-//! networks, and so has reason to doubt its connections.
+//! Tunnels of guests. A member lets a guest use the ports of its services until the guest's
+//! invitation expires. A guest moves between networks, so its connections may silently stop working
+//! and have to be rechecked.
 
 use std::{
     sync::{Arc, Weak},
@@ -12,20 +13,23 @@ use net::bind_address;
 use super::{Channel, Tunnels, tls_channel::Identity};
 use crate::{builtin::socket_options::set_socket_options, lock};
 
-/// Time in which the peer of a doubted connection has to acknowledge data or a keep-alive probe. It counts from the start
-/// of an outage, so it has to cover a short one and the pause before the next retransmission.
+/// Time within which the peer of a rechecked connection must acknowledge data or a keep-alive
+/// probe. It counts from the start of an outage, so it has to cover a short outage plus the backoff
+/// before the next retransmission.
 const DOUBT_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum idle time of a guest's connection: less than the time before its first keep-alive probe.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(50);
 
-/// Returns the guest with this key, while its invitation lasts. The agent may be away at its end.
+/// Returns the access rights of the guest with this key, unless its invitation has expired. The
+/// proxy checks this itself, since the agent may be down at that time.
 pub(super) fn valid_guest(settings: &routes::Tunnels, guest: Fingerprint) -> Option<&GuestAccess> {
     let access = settings.trust.guests.get(&guest)?;
     (Timestamp::from(SystemTime::now()) < access.until).then_some(access)
 }
 
 impl Tunnels {
-    /// Returns whether the client of a connection may use the port with this tag. Only guests are led on to other hosts.
+    /// Returns whether the client of a connection may use the port with this tag. Only guests are
+    /// forwarded to other hosts.
     pub(in crate::builtin) fn may_use(&self, channel: &Channel, tag: u64) -> bool {
         let settings = lock(&self.settings).clone();
         let Identity::Guest(guest) = lock(&channel.peer).identity else {
@@ -39,7 +43,7 @@ impl Tunnels {
         })
     }
 
-    /// Cuts the connections of guests whose time is over.
+    /// Closes the connections of guests whose invitation has expired.
     pub(super) fn cut_expired_guests(&self) {
         let settings = lock(&self.settings).clone();
         let has_expired = |guest: &Fingerprint| valid_guest(&settings, *guest).is_none();
@@ -60,15 +64,16 @@ impl Tunnels {
 pub struct Paths(pub(in crate::builtin) Arc<Tunnels>);
 
 impl Paths {
-    /// Closes idle connections before they cost traffic. A burst may leave hundreds.
+    /// Closes idle connections before they start sending keep-alive probes. A burst may leave
+    /// hundreds.
     pub fn trim(&self) {
         for pool in lock(&self.0.pools).values() {
             pool.keep_younger(IDLE_TIME_MAX);
         }
     }
 
-    /// Gives new clients new connections, and ends those open ones that no longer work: this machine has slept, or has been
-    /// in another network. Without that, their clients would wait for minutes.
+    /// Call after this machine has slept or changed networks. Gives new clients new connections,
+    /// and closes open ones that no longer work; their clients would otherwise wait for minutes.
     pub fn doubt(&self) {
         let channels = self.0.open_channels();
         for channel in &channels {
@@ -83,7 +88,8 @@ impl Paths {
         let doubted = Vec::from_iter(channels.iter().map(Arc::downgrade));
         sys::task::spawn(async move {
             tokio::time::sleep(2 * DOUBT_TIMEOUT).await;
-            // These have worked, and may be idle for hours.
+            // Connections that are still open have worked. Restore their default options, as they
+            // may be idle for hours.
             for channel in doubted.iter().filter_map(Weak::upgrade) {
                 set_socket_options(channel.tcp(), None);
             }

@@ -1,7 +1,8 @@
 //! Limits on the handshakes of other hosts.
 //!
-//! Before its end, a handshake of a distant host looks like that of a stranger who will never finish. So while all slots are
-//! taken, a new connection waits, unless it can evict one that no working host would have: see [`State::victim`].
+//! Until it completes, the handshake of a distant host looks like that of an unknown peer that will
+//! never finish. So while all slots are taken, a new connection waits, unless it can evict a
+//! handshake that a working host would not produce: see [`State::victim`].
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -22,8 +23,8 @@ use crate::lock;
 
 /// Time without progress after which a handshake may be evicted: longer than a round trip between any two hosts.
 const STALL_TIME: Duration = Duration::from_secs(1);
-/// Number of handshakes from one address beyond which they may be evicted. A host starts its next ones while the last
-/// messages of the former are on their way.
+/// Number of handshakes from one address beyond which they may be evicted. Twice a host's own
+/// limit, since it starts new handshakes while the last messages of earlier ones are in flight.
 const PER_ADDRESS_MAX: usize = 2 * RUNNING_MAX;
 
 #[derive(Debug, Default)]
@@ -41,15 +42,16 @@ pub(in crate::builtin) struct Slot {
     pub(in crate::builtin) evicted: CancellationToken,
 }
 
-/// What the client has sent.
+/// Progress of an inbound handshake, by what the client has sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(in crate::builtin) enum Stage {
-    /// Less than any first message of TLS.
+    /// The client has sent fewer bytes than any TLS ClientHello has.
     Silent,
     Greeted,
 }
 
-/// Stage, time at which it was reached, and a unique number.
+/// Sort key of a handshake: its stage, the time at which it reached that stage, and a unique
+/// number.
 type Key = (Stage, Instant, u64);
 
 #[derive(Debug, Default)]

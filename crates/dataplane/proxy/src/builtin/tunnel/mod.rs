@@ -5,8 +5,8 @@
 //! no other. Streams of HTTP/2 would share a connection. That saves processor time while many small requests to one host are
 //! in flight, and is slower for large bodies.
 //!
-//! A stream begins with the client's [`Request`] and the server's [`Verdict`]. So the client learns of a refusal before it
-//! sends data, and can try another endpoint.
+//! A stream begins with the client's [`Request`] and the server's [`Verdict`]. So the client learns
+//! of a rejection before it sends data, and can try another endpoint.
 //!
 //! - [`tls_config`]: the handshake. [`peer_trust`]: trust in the other side. [`tls_channel`]: encryption and frames.
 //! - [`outbound`]: the client side. [`datagrams`]: UDP sessions in a stream. [`guests`]: machines that are no members.
@@ -58,7 +58,7 @@ use super::{
 };
 use crate::lock;
 
-/// Beginning of a stream.
+/// The client's first message in a stream, which names the target port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Request {
     /// The port of an instance: see [`routes::Tunneled::tag`].
@@ -67,7 +67,8 @@ pub(super) struct Request {
     pub(super) gossip_port: u16,
 }
 
-/// First byte of the server in a stream. A client takes any other value as a refusal.
+/// The server's response to a stream request: its first byte. A client treats any other value as a
+/// rejection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Connected = 0,
@@ -86,11 +87,11 @@ pub(super) struct Tunnels {
     /// Maximum number of idle connections in each direction.
     pub(super) idle_max: usize,
     settings: Mutex<Arc<routes::Tunnels>>,
-    /// `None` without keys.
+    /// TLS settings for the current keys; `None` without keys.
     pub(super) keyring_tx: watch::Sender<Option<Arc<Keyring>>>,
     /// Idle connections by the address of their server.
     pools: Mutex<HashMap<SocketAddr, Arc<Pool>>>,
-    /// All connections, for changes of the keys.
+    /// All open connections, so that key changes can be applied to them.
     channels: Mutex<Vec<Weak<Channel>>>,
     /// The passes that the connections of each host share.
     passes: Mutex<HashMap<Fingerprint, Weak<Mutex<Vec<Pass>>>>>,
@@ -134,7 +135,7 @@ impl Tunnels {
         }
     }
 
-    /// Returns whether these very settings are in force.
+    /// Returns whether `settings` is the same allocation as the settings in force.
     pub(super) fn has_settings(&self, settings: &Arc<routes::Tunnels>) -> bool {
         Arc::ptr_eq(&lock(&self.settings), settings)
     }
@@ -173,7 +174,7 @@ impl Tunnels {
         lock(&self.pools).values().for_each(|pool| pool.clear());
     }
 
-    /// `None` without keys.
+    /// Returns the status of the tunnels; `None` without keys.
     pub(super) fn status(&self, called: Vec<SocketAddr>) -> Option<TunnelStatus> {
         self.keyring()?;
         let pools = lock(&self.pools);

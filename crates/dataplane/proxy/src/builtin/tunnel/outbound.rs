@@ -1,7 +1,7 @@
 //! Client side of tunnels: opens streams, and keeps idle connections to each host.
 //!
-//! A firewall may forget these connections and drop their packets. That looks like a dead host, except that the host accepts
-//! a new connection: see [`Tunnels::is_forgotten`].
+//! A firewall may lose its state for these connections and drop their packets. That looks like a
+//! dead host, except that the host accepts a new connection: see [`Tunnels::is_forgotten`].
 
 use std::{
     future::poll_fn,
@@ -29,20 +29,23 @@ use crate::{
 pub(in crate::builtin) const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// Maximum number of idle connections to one host.
 const IDLE_PER_HOST_MAX: usize = 512;
-/// Number of new connections that a stream tries. One that an agent or a proxy accepts as it ends is closed.
+/// Number of new connections that a stream tries. More than one, since an agent or proxy that is
+/// exiting closes those that it has just accepted.
 const ATTEMPTS_MAX: usize = 3;
 /// Time for the server to end a stream that the client has closed.
 const FINISH_TIMEOUT: Duration = Duration::from_secs(5);
 /// Data that the server can pass on without waiting for the instance: the smallest send buffer of Linux.
 const BUFFERED_BYTES_MAX: usize = 16 * 1024;
-/// Time after which data without an answer is examined. Most answers arrive earlier, and cost nothing.
+/// Time after which unanswered data is checked for missing ACKs. Most responses arrive earlier, and
+/// so cost nothing.
 const DOUBT_DELAY: Duration = Duration::from_millis(200);
-/// Time for which a connection that has worked counts as open although another one to its host was closed.
+/// When one connection to a host turns out to be closed, idle ones that were used within this time
+/// are still kept.
 const FRESH_TIME: Duration = Duration::from_secs(1);
 /// Time for which a failed handshake is reported, unless another one succeeds.
 const FAILURE_HOLD: Duration = Duration::from_secs(30);
 
-/// Idle connections of this process.
+/// Number of idle outbound tunnel connections in this process.
 static IDLE: AtomicUsize = AtomicUsize::new(0);
 
 /// Stream to an instance of another host. Dropping it ends the stream, and frees its connection for the next one.
@@ -55,14 +58,14 @@ pub(in crate::builtin) struct Stream {
 /// Connections to one host.
 #[derive(Debug)]
 pub(super) struct Pool {
-    /// The most recently used one is the last.
+    /// Idle connections, with the most recently used one last.
     idle: Mutex<Vec<IdleChannel>>,
     /// Maximum number of idle connections to all hosts.
     idle_max: usize,
     handshakes: HandshakeQueue,
-    /// Start of the last test in which the host accepted a connection. Locked during a test.
+    /// Start time of the last probe in which the host accepted a connection. Locked during a probe.
     reached: tokio::sync::Mutex<Option<Instant>>,
-    /// Time and reason of the last handshake, if the host has rejected it.
+    /// Time and reason of the last handshake's failure, if the host rejected it.
     failure: Mutex<Option<(Instant, String)>>,
 }
 
@@ -98,7 +101,7 @@ impl Tunnels {
                 Some(channel) => Ok(channel),
                 None => {
                     attempts += 1;
-                    // Boxed, so that a handshake takes no room in the task of every connection.
+                    // Boxed, so that the handshake does not enlarge the task of every connection.
                     Box::pin(self.add_channel(address, &pool, step_timeout)).await
                 }
             };
@@ -110,7 +113,7 @@ impl Tunnels {
                         verdict = self.request(&channel, Request { tag, gossip_port }) => verdict,
                         // A firewall cannot have forgotten a connection that was just opened.
                         true = self.is_forgotten(&channel, &pool), if was_idle => {
-                            // The request must not arrive later.
+                            // Reset the connection, so that the request cannot arrive late.
                             channel.cut();
                             Err(ErrorKind::ConnectionReset.into())
                         }
@@ -125,7 +128,8 @@ impl Tunnels {
             }
             match requested {
                 Ok((channel, verdict)) => {
-                    // Also after a refusal: dropping the stream returns its connection to the pool.
+                    // Create the stream even after a rejection: dropping it returns its connection
+                    // to the pool.
                     let stream = Stream { channel, pool };
                     return match refusal(verdict) {
                         Some(error) => Err(error),
@@ -133,7 +137,8 @@ impl Tunnels {
                     };
                 }
                 Err(error) if is_closed(&error) && attempts < ATTEMPTS_MAX => {
-                    // A firewall may reset each of the others, which would take a round trip for each.
+                    // Drop the older idle connections: a firewall may reset each of them, at a
+                    // round trip apiece.
                     pool.keep_younger(FRESH_TIME);
                 }
                 Err(error) => {
@@ -145,13 +150,14 @@ impl Tunnels {
         }
     }
 
-    /// Watches the data that was just sent. Returns `true` if the host accepts a new connection but does not acknowledge that
-    /// data, and then closes the idle connections from before. Does not complete while the host is silent.
+    /// Detects that a firewall drops the packets of this connection. Returns `true` if the host
+    /// accepts a new connection but does not acknowledge the data just sent, and then closes the
+    /// older idle connections. Does not complete while the host is unreachable.
     async fn is_forgotten(&self, channel: &Channel, pool: &Pool) -> bool {
         let sent = Instant::now();
         tokio::time::sleep(DOUBT_DELAY).await;
         let address = lock(&channel.peer).address;
-        // Boxed, so that it takes no room in the task of every connection.
+        // Boxed, so that it does not enlarge the task of every connection.
         let is_forgotten = Box::pin(async {
             is_overdue(channel).await
                 && self.is_reachable(address, pool, sent).await
@@ -164,7 +170,8 @@ impl Tunnels {
         is_forgotten
     }
 
-    /// Returns whether the host has accepted a connection after `since`. Concurrent callers share one.
+    /// Returns whether the host has accepted a connection after `since`. Concurrent callers share
+    /// one probe.
     async fn is_reachable(&self, address: SocketAddr, pool: &Pool, since: Instant) -> bool {
         let mut reached = pool.reached.lock().await;
         if *reached < Some(since) {
@@ -190,7 +197,8 @@ impl Tunnels {
         pool.handshakes.run(step_timeout, connecting).await
     }
 
-    /// Connects to a host with the first key that it accepts. Its passes may be still to come.
+    /// Connects to a host with the first key that it accepts. The host's passes may not have been
+    /// received yet.
     ///
     /// # Errors
     /// `PermissionDenied` if it accepts none.
@@ -236,7 +244,7 @@ impl Tunnels {
         Err(rejection)
     }
 
-    /// Connects from the address of gossip, by which peers admit this host.
+    /// Connects from the gossip address, by which peers recognise and admit this host.
     async fn connect_tcp(&self, address: SocketAddr) -> io::Result<TcpStream> {
         let (socket, address) = net::namespace::tcp_socket(address, None)?;
         if let Some(source) = self.source.filter(|ip| ip.is_ipv4() == address.is_ipv4()) {
@@ -245,7 +253,7 @@ impl Tunnels {
         socket.connect(address).await
     }
 
-    /// Sends a request, and returns the byte of the verdict.
+    /// Sends a stream request, and returns the server's response byte.
     async fn request(&self, channel: &Channel, request: Request) -> io::Result<u8> {
         channel.write(&request.encode()).await?;
         self.check_passes(channel).await?;
@@ -257,7 +265,8 @@ impl Tunnels {
     }
 }
 
-/// Returns whether the peer fails to acknowledge the data in flight. Only Linux tells.
+/// Returns whether the peer fails to acknowledge the data in flight. Always `false` except on
+/// Linux.
 #[cfg_attr(not(target_os = "linux"), expect(unused_variables))]
 async fn is_overdue(channel: &Channel) -> bool {
     #[cfg(target_os = "linux")]
@@ -299,8 +308,9 @@ impl Drop for Stream {
         if self.channel.is_aborted() {
             return;
         }
-        // The server may still be passing a long stream on to a slow instance, and the next request would wait for that. The
-        // end of an empty stream shows that it is done.
+        // The server may still be forwarding a long stream to a slow instance, and the next request
+        // would wait for that. So run an extra, empty stream: its end shows that the server is
+        // done.
         let is_long = self.channel.sent_bytes() > BUFFERED_BYTES_MAX;
         let mut release = Release {
             channel: self.channel.clone(),
@@ -353,7 +363,8 @@ impl Pool {
         }
     }
 
-    /// Takes the most recently used connection that is still open, and closes the later ones.
+    /// Takes the most recently used connection that is still usable, and drops the unusable ones on
+    /// the way.
     fn take(&self) -> Option<Arc<Channel>> {
         loop {
             let idle = lock(&self.idle).pop()?;
@@ -388,8 +399,9 @@ impl Pool {
         lock(&self.idle).clear();
     }
 
-    /// Closes connections that have expired or that the server has closed, and lets the others rest. Returns whether anything
-    /// is left.
+    /// Closes connections that have expired or that the server has closed, and restores the default
+    /// keep-alive on the others. Returns whether the pool still has a connection or a failure to
+    /// report.
     pub(super) fn sweep(&self, now: Instant) -> bool {
         let mut idle = lock(&self.idle);
         idle.retain(|idle| {

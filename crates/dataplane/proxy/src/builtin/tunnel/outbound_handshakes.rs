@@ -19,7 +19,7 @@ use crate::lock;
 
 /// Maximum number of concurrent handshakes.
 pub(super) const RUNNING_MAX: usize = 64;
-/// Maximum time for the answer to one handshake while others succeed.
+/// Maximum wait for the response to one handshake while others succeed.
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
 
 #[derive(Debug)]
@@ -36,10 +36,11 @@ impl HandshakeQueue {
         }
     }
 
-    /// Runs a handshake in its turn. The handshake limits its own time.
+    /// Runs a handshake once a permit is free. The handshake must enforce its own timeout.
     ///
     /// # Errors
-    /// Those of the handshake; `TimedOut` if none has succeeded during the last `stall_timeout` of the wait.
+    /// Any error of `handshake`; `TimedOut` if no handshake has succeeded during the last
+    /// `stall_timeout` of the wait.
     pub(super) async fn run<T>(
         &self,
         stall_timeout: Duration,
@@ -55,10 +56,11 @@ impl HandshakeQueue {
         Ok(connection)
     }
 
-    /// Waits for the answer to a handshake, which may be in a queue of the other host.
+    /// Waits for the response to a handshake, which the other host may have queued.
     ///
     /// # Errors
-    /// Those of the answer; `TimedOut` if no handshake has succeeded during the last `stall_timeout` of the wait.
+    /// Any error of `answer`; `TimedOut` if no handshake has succeeded during the last
+    /// `stall_timeout` of the wait.
     pub(super) async fn wait<T>(
         &self,
         stall_timeout: Duration,

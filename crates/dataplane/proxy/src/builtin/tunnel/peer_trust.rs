@@ -1,11 +1,13 @@
-//! Trust in the other side of each connection: at its beginning, and after a change of the keys.
+//! Authenticates the peer of each tunnel connection, when it is opened and after the keys change.
 //!
-//! After the handshake the client sends its passes, and the server answers with its own, or with none to refuse. The client
-//! reads them after it has sent its first request, so they cost no round trip.
+//! After the TLS handshake the client sends its passes (proofs that it has a gossip key), and the
+//! server responds with its own, or with none to reject it. The client reads them after sending its
+//! first request, so they cost no round trip.
 //!
-//! Passes belong to a host and not to a connection. When its keys change, a client therefore makes one new connection to each
-//! server, and that keeps all others open. It works behind NAT, and no neighbour can answer for it. A peer without a host key
-//! can only be called back at its address.
+//! Passes belong to a host, not to a connection. When its keys change, a client therefore makes one
+//! new connection to each server, which revalidates all its other connections. This works behind
+//! NAT, and no other host at the same address can respond in its place. A peer without a host key
+//! can only be revalidated by connecting back to its address.
 
 use std::{
     collections::BTreeMap,
@@ -30,7 +32,7 @@ use crate::lock;
 
 /// Time for a peer to prove a valid key after the key of its connections is retired.
 const PROOF_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 4 } else { 9 });
-/// Pause between two attempts in that time.
+/// Initial and maximum backoff between attempts within `PROOF_TIMEOUT`.
 const PROOF_RETRY_MIN: Duration = Duration::from_millis(100);
 const PROOF_RETRY_MAX: Duration = Duration::from_secs(1);
 
@@ -38,7 +40,7 @@ const PROOF_RETRY_MAX: Duration = Duration::from_secs(1);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Trust {
     Valid,
-    /// It has not proved a valid key, but may have one by now.
+    /// The peer has not proved a valid key, but may have one by now.
     Doubtful,
     Expelled,
 }
@@ -89,7 +91,8 @@ impl Tunnels {
     pub(super) fn register(&self, channel: Channel) -> io::Result<Arc<Channel>> {
         let channel = Arc::new(channel);
         lock(&self.channels).push(Arc::downgrade(&channel));
-        // After the entry: a change of the keys that came before it has missed this connection.
+        // Check only after registering: an earlier key change has missed this connection, and a
+        // later one will see it.
         self.require_valid(&channel)?;
         self.handshakes_total.fetch_add(1, Relaxed);
         Ok(channel)
@@ -152,7 +155,7 @@ impl Tunnels {
         for _ in 0..count {
             received.push(Pass(read_array(channel).await?));
         }
-        // A guest serves nothing.
+        // Only a client can be a guest, since guests serve nothing.
         let is_client = !lock(&channel.peer).is_server;
         if is_client && self.guest_key(host).is_some() {
             lock(&channel.peer).identity = Identity::Guest(host);
@@ -199,7 +202,8 @@ impl Tunnels {
         }
     }
 
-    /// Applies the expulsions and guests of a later proxy. The keys stay: peers renew their passes only at that proxy.
+    /// Applies the expulsions and guests known to a newer proxy. The keys stay unchanged, since
+    /// peers renew their passes only with that proxy.
     pub(in crate::builtin) fn exclude(&self, later: &TunnelTrust) {
         let mut settings = lock(&self.settings);
         let trust = &mut Arc::make_mut(&mut settings).trust;
@@ -217,7 +221,8 @@ impl Tunnels {
         }
     }
 
-    /// Connects to a host until its `doubtful` connections are valid, and cuts those that are not in time.
+    /// Reconnects to a host until its `doubtful` connections are valid again, and closes those that
+    /// are still invalid after the timeout.
     async fn renew_trust(self: Arc<Self>, address: SocketAddr, doubtful: Vec<Weak<Channel>>) {
         let invalid = || {
             let open = doubtful.iter().filter_map(Weak::upgrade);
@@ -226,7 +231,7 @@ impl Tunnels {
         let renewing = async {
             let mut retries = Backoff::new(PROOF_RETRY_MIN, PROOF_RETRY_MAX);
             loop {
-                // A refusal is not final: the peer's proxy may get the same keys in a moment.
+                // A rejection is not final: the peer's proxy may get the same keys in a moment.
                 if let Ok(identity) = self.call(address).await {
                     self.credit(&invalid(), &identity);
                     if invalid().is_empty() {
@@ -236,7 +241,7 @@ impl Tunnels {
                 sleep_until(retries.delay()).await;
             }
         };
-        // The connections are judged below, however this has ended.
+        // Whether or not this times out, the connections are checked below.
         let _ = timeout(PROOF_TIMEOUT, renewing).await;
         let invalid = invalid();
         if !invalid.is_empty() {
@@ -253,9 +258,11 @@ impl Tunnels {
         Ok(lock(&channel.peer).identity.clone())
     }
 
-    /// Gives the connections without a host key the identity that has answered at their address.
+    /// Assigns the identity that responded at their address to those `channels` that have no host
+    /// key.
     fn credit(&self, channels: &[Arc<Channel>], answer: &Identity) {
-        // An upgraded host answers for its previous proxy. But the neighbour of an expelled host would answer for that one.
+        // An upgraded host may vouch for its previous proxy. But after an expulsion, another host
+        // at the same address could vouch for the expelled one.
         let has_expelled = !lock(&self.settings).trust.expelled.is_empty();
         if has_expelled && matches!(answer, Identity::Host(..)) {
             return;

@@ -29,8 +29,9 @@ use crate::{
 
 /// Maximum length of the data in a frame.
 const DATA_BYTES_MAX: usize = 64 * 1024;
-/// Maximum number of bytes that one system call reads from the socket, and of data that one writes to it. Each call costs
-/// passes through TCP on both hosts, for an acknowledgement or for the end of a write that fills no segment.
+/// Maximum number of bytes that one system call reads from the socket, and of data that one writes
+/// to it. Large, because each call costs extra work in the TCP stack of both hosts: for an ACK, or
+/// for a final partial segment.
 pub(in crate::builtin) const CALL_BYTES_MAX: usize = 4 * DATA_BYTES_MAX;
 const FRAMES_PER_CALL: usize = CALL_BYTES_MAX / DATA_BYTES_MAX;
 /// Minimum size of a read from the socket.
@@ -52,7 +53,7 @@ enum Signal {
     Acknowledge = u32::MAX - 1,
 }
 
-/// Established connection.
+/// Established TLS connection to another proxy.
 #[derive(Debug)]
 pub(in crate::builtin) struct Channel {
     tcp: TcpStream,
@@ -67,7 +68,7 @@ pub(in crate::builtin) struct Channel {
 pub(in crate::builtin) struct Peer {
     /// Address at which its host accepts tunnels. The port of a client is 0 until its first request.
     pub(in crate::builtin) address: SocketAddr,
-    /// Whether it has accepted the connection.
+    /// Whether the peer is the side that accepted the connection.
     pub(super) is_server: bool,
     pub(super) identity: Identity,
 }
@@ -75,7 +76,7 @@ pub(in crate::builtin) struct Peer {
 /// The key that a peer has proved.
 #[derive(Debug, Clone)]
 pub(super) enum Identity {
-    /// The pair of a gossip key, which all hosts share.
+    /// The key pair derived from a gossip key, which all hosts share.
     Shared(Fingerprint),
     /// A host key. The passes have yet to arrive.
     Unproven(Fingerprint),
@@ -114,7 +115,8 @@ struct FrameReader {
 }
 
 impl Channel {
-    /// Completes the handshake with the proxy at `address`. It shows who the peer is, and not that it may be trusted.
+    /// Completes the TLS handshake with the proxy at `address`. This identifies the peer, but does
+    /// not check that it is trusted.
     ///
     /// # Errors
     /// `PermissionDenied` if TLS fails, mostly for lack of a common key. Any other if the connection fails.
@@ -201,7 +203,8 @@ impl Channel {
         buffer: &mut [u8],
     ) -> Poll<io::Result<usize>> {
         loop {
-            // Before the wait: the channel may hold data that has left the socket.
+            // Try to read before waiting: the channel may have buffered data that is no longer in
+            // the socket.
             let read = self.try_read(buffer);
             if !is_blocked(&read) {
                 return Poll::Ready(read);
@@ -288,7 +291,7 @@ impl Channel {
     /// Makes the connection fail in the task that uses it.
     pub(super) fn cut(&self) {
         self.abort();
-        // An error means that it has failed already.
+        // Errors only mean that the connection has already failed.
         let _ = self.tcp.set_zero_linger();
         let _ = SockRef::from(&self.tcp).shutdown(Shutdown::Both);
     }
@@ -301,7 +304,7 @@ impl Channel {
     /// Allows no further stream, and tells the client. Only the task that uses the connection may call this.
     pub(in crate::builtin) fn announce_retirement(&self) {
         self.retire();
-        // An error appears in the next read.
+        // An error is ignored here, since the next read runs into it too.
         let _ = lock(&self.state).signal(Signal::Last, &self.tcp);
     }
 
@@ -318,7 +321,7 @@ impl Channel {
     pub(in crate::builtin) fn request_acknowledgement(&self) {
         let mut state = lock(&self.state);
         if std::mem::take(&mut state.may_request_acknowledgement) {
-            // An error appears in the next read.
+            // An error is ignored here, since the next read runs into it too.
             let _ = state.signal(Signal::Acknowledge, &self.tcp);
         }
     }
@@ -336,7 +339,8 @@ impl Channel {
     /// Ends the stream on both sides, and begins the next one.
     ///
     /// # Errors
-    /// If the peer sends further data, as it would get a reset from a closed socket. The connection is then useless.
+    /// If the peer sends further data; a closed TCP socket would respond with a reset too. The
+    /// connection is then unusable.
     pub(in crate::builtin) fn poll_finish(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         let ended = self.poll_read(cx, &mut [0])?;
         if let Poll::Ready(1..) = ended {

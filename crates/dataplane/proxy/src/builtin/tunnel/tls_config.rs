@@ -4,8 +4,8 @@
 //! - [`SHARED`], if one side has no host key, as in version 0.3.0. Each gossip key yields one key pair, the same on all hosts.
 //!   The client asks for one by the server name, and both sides prove it.
 //!
-//! A client chooses its key before it learns the protocol. So a server with a host key marks its request for that key by a
-//! hint, which older clients ignore.
+//! A client chooses its key before it learns the protocol. So a server with a host key adds a hint
+//! to its certificate request to ask for the client's host key. Older clients ignore the hint.
 
 use std::{io, sync::Arc};
 
@@ -36,15 +36,15 @@ pub(in crate::builtin) struct Keyring {
     server: Arc<ServerConfig>,
 }
 
-/// The pairs of which a server presents one.
+/// The key pairs from which a server selects the one to present.
 #[derive(Debug)]
 struct ServerPairs {
     host: Option<KeyPair>,
-    /// Each with the server name by which a client asks for it.
+    /// Shared key pairs, each with the server name by which a client requests it.
     shared: Vec<(String, KeyPair)>,
 }
 
-/// The pairs of which a client presents one.
+/// The key pairs from which a client selects the one to present.
 #[derive(Debug)]
 struct ClientPairs {
     host: Option<KeyPair>,
@@ -112,7 +112,7 @@ impl Keyring {
         self.keys.iter().any(|key| has_pass(host, passes, key))
     }
 
-    /// Returns whether this is the shared pair of a valid key.
+    /// Returns whether `fingerprint` is that of the shared key pair of a valid gossip key.
     pub(super) fn has_shared(&self, fingerprint: Fingerprint) -> bool {
         let mut shared = self.pairs.shared.iter();
         shared.any(|(_, pair)| pair.fingerprint == fingerprint)

@@ -50,9 +50,10 @@ pub(super) async fn serve(
             .and_then(|(session, _)| session.upgrade());
         let known = known.filter(|session| !session.seat.evicted().is_cancelled());
         let session = known.or_else(|| {
-            // The stream may be older than the present way to the instance.
+            // Look up the destination again, since it may have changed after the stream was opened.
             let destination = shared.tunnel_targets.get(tag)?.1.destination;
-            // The host of a guest's instance may require a tunnel by now.
+            // For a guest's session, the instance's host may require a tunnel by now; reject the
+            // session then.
             let destination = Some(destination).filter(|way| way.tunnel.is_none())?;
             let session = Arc::new(InstanceSocket {
                 socket: connect(destination, shared).ok()?,

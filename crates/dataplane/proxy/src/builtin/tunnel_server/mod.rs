@@ -1,5 +1,5 @@
-//! Server side of tunnels: authenticates connections, and connects their streams to instances of this host. The streams of
-//! guests may lead on to other hosts.
+//! Server side of tunnels: authenticates connections, and connects their streams to instances of
+//! this host. A guest's streams may be forwarded to other hosts.
 
 mod datagrams;
 
@@ -32,21 +32,22 @@ use super::{
 };
 use crate::lock;
 
-/// First byte of a TLS connection: a handshake record. No stream of gossip begins with it.
+/// First byte of a TLS connection: the handshake record type. No gossip stream begins with it.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// Time limit of a handshake.
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Length that the first message of every TLS client exceeds.
+/// Lower bound for the length of a TLS ClientHello.
 const GREETING_BYTES_MIN: usize = 64;
 /// Maximum idle time of a connection; longer than that of the client, which should close it.
 const IDLE_TIME_MAX: Duration = outbound::IDLE_TIME_MAX.saturating_add(Duration::from_secs(60));
 
-/// Entry of the built-in proxy for connections that arrive at the gossip port.
+/// Passes connections that arrive at the gossip port to the built-in proxy's tunnel server.
 #[derive(Debug, Clone)]
 pub struct Acceptor(pub(super) Arc<Shared>);
 
 impl Acceptor {
-    /// Waits until another handshake may begin, and then serves a connection in the background. Resets it if it is no tunnel.
+    /// Waits for a handshake slot, and then serves a connection in the background. Resets it if it
+    /// is not a tunnel.
     pub async fn accept(&self, tcp: TcpStream) {
         let Ok(ip) = tcp.peer_addr().map(|peer| peer.ip().to_canonical()) else {
             return;
@@ -55,13 +56,15 @@ impl Acceptor {
         self.spawn(tcp, ip, slot);
     }
 
-    /// Not part of [`Self::accept`]: an `async fn` is compiled in the crate that awaits it, which is optimised for size.
+    /// Spawns the task of a connection. Separate from [`Self::accept`] because an `async fn` is
+    /// compiled in the crate that awaits it, which is optimised for size.
     fn spawn(&self, tcp: TcpStream, ip: IpAddr, slot: Slot) {
         let shared = self.0.clone();
         let evicted = slot.evicted.clone();
         self.0.connections.spawn(async move {
             let channel = tokio::select! {
-                // Boxed, so that a handshake takes no room in the task of an established connection.
+                // Boxed, so that the handshake does not enlarge the task of an established
+                // connection.
                 channel = Box::pin(timeout(HANDSHAKE_TIMEOUT, establish(tcp, ip, slot, &shared))) => channel.ok().flatten(),
                 () = evicted.cancelled_owned() => None,
                 () = shared.retiring.cancelled() => None,
@@ -75,15 +78,16 @@ impl Acceptor {
         });
     }
 
-    /// Closes the tunnels of the peers that `trust` excludes, for a proxy that gets no further routes.
+    /// Closes the tunnels of peers that `trust` no longer allows. For a proxy that gets no further
+    /// routes.
     pub fn exclude(&self, trust: &catalog::TunnelTrust) {
         self.0.tunnels.exclude(trust);
     }
 }
 
-/// Returns the stage of a connection from which nothing was read.
+/// Determines the handshake stage by peeking at a connection that has not been read yet.
 fn stage(tcp: &TcpStream) -> Stage {
-    // Not by the runtime, which may not have seen yet that the socket is readable.
+    // Peek directly, since tokio may not have noticed yet that the socket is readable.
     match SockRef::from(tcp).peek(&mut [MaybeUninit::uninit(); GREETING_BYTES_MIN]) {
         Ok(GREETING_BYTES_MIN) => Stage::Greeted,
         _ => Stage::Silent,
@@ -144,7 +148,8 @@ async fn serve(channel: &Channel, shared: &Arc<Shared>) -> io::Result<()> {
         let mut stream = pin!(async {
             // An empty stream has no request.
             if let Some(request) = request {
-                // After a change of the keys, this host asks the peer at that port to prove a valid one.
+                // Remember the peer's gossip port: after a key change, this host connects to it to
+                // verify the peer's key.
                 lock(&channel.peer).address.set_port(request.gossip_port);
                 serve_stream(channel, request.tag, shared).await?;
             }
@@ -181,7 +186,8 @@ async fn serve_stream(channel: &Channel, tag: u64, shared: &Arc<Shared>) -> io::
     let connecting = async {
         let permit = wait_for_turn(destination.address, shared).await;
         let instance = match (destination.tunnel, protocol) {
-            // A stream of UDP sessions passes like any other. Boxed, as in `connection::dial`.
+            // A stream of UDP sessions is forwarded like any other. Boxed, as in
+            // `connection::dial`.
             (Some(tunnel), _) => {
                 let opening = shared
                     .tunnels

@@ -22,18 +22,19 @@ const IDLE_MAX: usize = 1024;
 /// Maximum idle time of a connection. Endpoints close idle connections themselves, many after 60 s; the pool should
 /// close them earlier.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// Maximum idle time of a connection for a request that cannot be repeated and so must not meet the end of its
-/// connection. No server closes a connection so soon.
+/// Maximum idle time of a connection that is used for a non-retryable request, which must not race
+/// with the server closing it. No server closes a connection this soon.
 const SAFE_IDLE_TIME: Duration = Duration::from_millis(100);
-/// The same if the endpoint announces its idle timeout: half of that, and at most this.
+/// If the endpoint announces its idle timeout, half of that replaces `SAFE_IDLE_TIME`, up to this
+/// maximum.
 const SAFE_IDLE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Maximum idle time of a connection that a client has authenticated. It ends with its client, or when the endpoint
-/// closes it: both are earlier.
+/// Maximum idle time of a connection that a client has authenticated. Normally the client
+/// disconnects or the endpoint closes it before then.
 const LOGIN_TIME_MAX: Duration = Duration::from_secs(3600);
 
-/// Login of a client at an endpoint that authenticates connections and not requests. Only this client's requests use
-/// the connection, which is closed when this is dropped.
+/// Connection-based authentication (NTLM, Negotiate) of a client at an endpoint. Only this client's
+/// requests use the connection, which is closed when this value is dropped.
 #[derive(Debug)]
 pub(in crate::builtin) struct Login {
     pub(in crate::builtin) upstream: Arc<Upstream>,
@@ -56,18 +57,19 @@ struct IdleConnection {
     stream: Link,
     /// Time until which the connection may get a request.
     until: Instant,
-    /// The same for a request that cannot be repeated.
+    /// Time until which the connection may get a request that cannot be retried.
     safe_until: Instant,
-    /// Time at which its keep-alive probes become rare; `None` after that.
+    /// Time at which to switch to infrequent keep-alive probes; `None` once that is done.
     rests_from: Option<Instant>,
     login: Option<u64>,
 }
 
 impl IdleConnection {
     fn new(stream: Link, login: Option<u64>, KeepAlive(secs): KeepAlive, now: Instant) -> Self {
-        // The endpoint may announce any number, and no connection is kept for longer.
+        // Cap the announced timeout, which may be any number, at the longest time that a connection
+        // is ever kept.
         let kept = secs.map(|secs| Duration::from_secs(secs).min(LOGIN_TIME_MAX));
-        // A request takes a while to reach the endpoint.
+        // Leave a margin, since a request takes a while to reach the endpoint.
         let most = match login {
             None => kept.map_or(IDLE_TIME_MAX, |kept| (kept * 4 / 5).min(IDLE_TIME_MAX)),
             Some(_) => LOGIN_TIME_MAX,
@@ -77,7 +79,8 @@ impl IdleConnection {
             stream,
             until: now + most,
             safe_until: now + sure,
-            // A login gets requests that cannot be repeated at any age, so its probes have to find a dead connection.
+            // An authenticated connection gets non-retryable requests at any age, so it keeps the
+            // frequent probes that detect a dead peer.
             rests_from: Some(now + login.map_or(REST_DELAY, |_| most)),
             login,
         }
@@ -91,9 +94,9 @@ pub(in crate::builtin) struct H1Pool {
 }
 
 impl H1Pool {
-    /// Takes the most recently used connection of a `login`, or of no client, that is still open. With `surely`,
-    /// returns `None` rather than a connection that may be about to close. One that has rested gets the options
-    /// for `unheard_max` again.
+    /// Takes the most recently used open connection that belongs to `login`, or to no client if
+    /// that is `None`. With `surely`, returns `None` rather than a connection that may be about to
+    /// close. If its keep-alive was relaxed, restores the options for `unheard_max`.
     pub(in crate::builtin) fn take(
         &self,
         now: Instant,
@@ -153,7 +156,8 @@ impl H1Pool {
         drop(over);
     }
 
-    /// Closes connections that the endpoint has closed and those that have expired, and lets the others rest.
+    /// Closes connections that the endpoint has closed or that have expired, and relaxes the
+    /// keep-alive of the others when due.
     pub(in crate::builtin) fn sweep(&self, now: Instant) {
         self.close(|link| now > link.until || !link.stream.is_quiet());
         for link in lock(&self.links).iter_mut() {

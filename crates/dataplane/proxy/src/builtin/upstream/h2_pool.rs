@@ -24,11 +24,11 @@ use crate::{builtin::limits::client_capacity::Capacity, lock};
 
 /// Maximum idle time of a connection.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(30);
-/// The same after its client has gone. A firewall may have forgotten an older one, and a request that it loses often cannot
-/// be repeated.
+/// Maximum idle time of a connection after its client has disconnected. A firewall may have dropped
+/// its state for an older one, and a request that is lost that way often cannot be retried.
 const FREE_TIME_MAX: Duration = Duration::from_secs(1);
 
-/// Client that owns connections.
+/// An HTTP/2 client in its role as the owner of connections to endpoints.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct LinkOwner {
     /// Locked while a connection is opened, so that the client's other requests use the same one.
@@ -61,7 +61,7 @@ pub(in crate::builtin) struct H2Pool {
 #[derive(Debug, Default)]
 struct H2PoolState {
     links: Vec<H2Connection>,
-    /// Until then the endpoint is assumed not to support HTTP/2.
+    /// The endpoint is assumed not to support HTTP/2 until this time.
     http1_only_until: Option<Instant>,
 }
 
@@ -76,7 +76,7 @@ struct H2Connection {
 
 /// Result of a lookup that makes a new connection unnecessary.
 pub(in crate::builtin) enum Known {
-    /// An open connection has room for the request.
+    /// An open connection has capacity for the request.
     Stream(ReservedStream),
     /// The endpoint does not support HTTP/2.
     Http1Only,
@@ -116,8 +116,9 @@ impl H2Connection {
 }
 
 impl H2Pool {
-    /// Records the result of a handshake of `client`, and reserves a stream on the new connection. A failed one has the time
-    /// for which the endpoint is assumed to support only HTTP/1.1.
+    /// Records the result of a handshake of `client`, and reserves a stream on the new connection.
+    /// An `Err` in `sender` holds the time for which the endpoint is assumed to support only
+    /// HTTP/1.1.
     pub(in crate::builtin) fn add(
         &self,
         sender: Result<SendRequest<Bytes>, Duration>,

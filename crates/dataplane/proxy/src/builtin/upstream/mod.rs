@@ -1,5 +1,5 @@
-//! State of one endpoint: its counters, its latency, and the connections to it that are kept. Outlives its place in
-//! the pool while connections last.
+//! State of one endpoint: its counters, its latency, and its pooled connections. It outlives its
+//! entry in the endpoint pool for as long as connections use it.
 
 pub(super) mod h1_pool;
 pub(super) mod h2_pool;
@@ -41,18 +41,19 @@ pub(super) struct Upstream {
     pub(super) open: AtomicU64,
     pub(super) total: AtomicU64,
     pub(super) failures: AtomicU64,
-    /// Number of times that it was put last because it could not be reached.
+    /// Number of times that the endpoint was ejected because it could not be reached.
     pub(super) ejections: AtomicU64,
     pub(super) sent_bytes: AtomicU64,
     pub(super) received_bytes: AtomicU64,
     pub(super) requests: RequestMetrics,
-    /// `None` at the receiver of a tunnel, which counts no calls.
+    /// The instance at this address, for which calls are counted. `None` on the server side of a
+    /// tunnel, which counts no calls.
     pub(super) holder: Mutex<Option<Holder>>,
     /// Idle HTTP/1.1 connections.
     pub(super) h1_pool: H1Pool,
     /// HTTP/2 connections.
     pub(super) h2_pool: H2Pool,
-    /// Stream for UDP sessions, if it is behind a tunnel.
+    /// Stream for UDP sessions, if the endpoint is behind a tunnel.
     pub(super) carrier: CarrierSlot,
     pub(super) source_ports: SourcePorts,
     pub(super) silence: Silence,
@@ -60,7 +61,7 @@ pub(super) struct Upstream {
     token: AtomicU64,
     /// See [`Self::close_key`]; 0 without one.
     close_key: AtomicU64,
-    /// Cancelled when it first has a [`Self::close_key`].
+    /// Fires when the endpoint first gets a [`Self::close_key`].
     pub(super) got_close_key: CancelFlag,
     latency: Latency,
     created: Instant,
@@ -68,7 +69,8 @@ pub(super) struct Upstream {
     heard_millis: AtomicU64,
     /// Whether it has left the routes.
     pub(super) retired: CancelFlag,
-    /// Time and result of the last test whether the host is silent. Locked during a test.
+    /// Time and result of the last probe of whether the host is unresponsive. Locked during a
+    /// probe.
     host: tokio::sync::Mutex<Option<(Instant, bool)>>,
 }
 
@@ -130,7 +132,7 @@ impl Upstream {
         self.h2_pool.sweep(now);
     }
 
-    /// Counts further calls to the endpoint for this instance.
+    /// Attributes future calls to this endpoint to the instance `name`.
     pub(super) fn set_holder(&self, name: InstanceName) {
         let mut holder = lock(&self.holder);
         if holder.as_ref().is_none_or(|holder| holder.name != name) {
@@ -150,7 +152,8 @@ impl Upstream {
         self.token.load(Relaxed)
     }
 
-    /// The key of its signal in [`super::close_on_failure`], if it has one.
+    /// Returns the key of the endpoint's close signal in [`super::close_on_failure`], if it has
+    /// one.
     pub(super) fn close_key(&self) -> Option<u64> {
         Some(self.close_key.load(Relaxed)).filter(|token| *token != 0)
     }
@@ -164,7 +167,8 @@ impl Upstream {
         self.heard_millis.store(millis(self.created, now), Relaxed);
     }
 
-    /// Time of the last sign of life. A new endpoint has just been found healthy.
+    /// Returns the time of the last sign of life, or else of the endpoint's creation, when it had
+    /// just been found healthy.
     pub(super) fn last_contact(&self) -> Instant {
         self.created + Duration::from_millis(self.heard_millis.load(Relaxed))
     }

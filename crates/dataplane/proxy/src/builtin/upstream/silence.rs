@@ -1,7 +1,9 @@
-//! Whether the host of an endpoint answers, and since when it does not. Clients may [wait](crate::builtin::client_wait) for it.
+//! Tracks whether the host of an endpoint responds, and when an outage began. Clients may
+//! [wait](crate::builtin::client_wait) for the host.
 //!
-//! With a backup or `OnUnhealthy=close`, primary and standby may have changed roles during an outage. So such an endpoint gets
-//! no connection for [`ROLE_SYNC_TIME`] after its return: all clients that have gathered would write to the wrong one.
+//! With a backup or `OnUnhealthy=close`, primary and standby may have swapped roles during an
+//! outage. So such an endpoint gets no connection for [`ROLE_SYNC_TIME`] after its return;
+//! otherwise all waiting clients could write to the wrong one.
 
 use std::{
     sync::{
@@ -17,15 +19,15 @@ use crate::lock;
 
 /// Time without an attempt after which the next failure counts as a new outage.
 const FORGOTTEN_AFTER: Duration = Duration::from_secs(60);
-/// Time of a connect that has probably met an interruption.
+/// A connect that takes this long has probably hit a network interruption.
 pub(in crate::builtin) const SLOW_CONNECT: Duration = Duration::from_millis(500);
 /// Time in which a returning host and its peers exchange their records, and a check runs again.
 const ROLE_SYNC_TIME: Duration = Duration::from_secs(3);
 
-/// Silence of one endpoint.
+/// Reachability of the host of one endpoint.
 #[derive(Debug, Default)]
 pub(in crate::builtin) struct Silence {
-    /// Whether its service has a primary.
+    /// Whether the endpoint's service has primary and standby roles.
     has_roles: AtomicBool,
     presence: Mutex<Presence>,
     outage: Mutex<Option<Outage>>,
@@ -33,19 +35,19 @@ pub(in crate::builtin) struct Silence {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 enum Presence {
-    /// No connect has ended yet.
+    /// No connection attempt has completed yet.
     #[default]
     Untried,
     Answering,
-    /// Its host did not answer a connection request at this time.
+    /// The host did not respond to a connection attempt at this time.
     Missed(Instant),
-    /// It is in [`routes::Route::silent`].
+    /// The routes list the endpoint as silent: see [`routes::Route::silent`].
     Declared,
-    /// One of the two ended at this time.
+    /// The host came back at this time, after `Missed` or `Declared`.
     Returned(Instant),
 }
 
-/// Attempts in a row without an answer.
+/// Times of the first and last of a series of unanswered connection attempts.
 #[derive(Debug, Clone, Copy)]
 struct Outage {
     first: Instant,
@@ -53,7 +55,7 @@ struct Outage {
 }
 
 impl Silence {
-    /// Takes the state of the endpoint in its route.
+    /// Applies the state that the routes declare for the endpoint.
     pub(in crate::builtin) fn declare(&self, is_silent: bool, has_roles: bool, now: Instant) {
         self.has_roles.store(has_roles, Relaxed);
         let mut presence = lock(&self.presence);
@@ -68,11 +70,12 @@ impl Silence {
         *lock(&self.presence) == Presence::Untried
     }
 
-    /// Records whether its host has answered a connection request.
+    /// Records whether the host has responded to a connection attempt.
     pub(in crate::builtin) fn note_connect(&self, is_answered: bool, now: Instant) {
         let mut presence = lock(&self.presence);
         *presence = match *presence {
-            // A request from the time of the outage may time out after it.
+            // An attempt from during the outage may time out only after it, so ignore results for
+            // now.
             Presence::Returned(at) if now < at + ROLE_SYNC_TIME => return,
             Presence::Declared => return,
             _ if !is_answered => Presence::Missed(now),
@@ -81,8 +84,8 @@ impl Silence {
         };
     }
 
-    /// Whether clients may have a new connection. The address of a silent host may belong to another machine by now, and only
-    /// gossip can tell that the same agent is back.
+    /// Returns whether clients may open a new connection. The address of a silent host may belong
+    /// to another machine by now, and only gossip can confirm that the same agent is back.
     pub(in crate::builtin) fn admits(&self, now: Instant) -> bool {
         match *lock(&self.presence) {
             Presence::Untried | Presence::Answering | Presence::Missed(_) => true,

@@ -1,13 +1,14 @@
 //! Source ports of the connections to one instance.
 //!
-//! The side that closes a connection first keeps its addresses in TIME_WAIT for a minute, and the proxy has to pass on the
-//! close of a client. The system does not choose such a port again, which allows 470 connections a second to one instance.
-//! But Linux lets a socket that is *bound* to the port take its place at once, if the former connection had TCP timestamps:
-//! these tell the packets of the two apart (`tcp_twsk_unique`, RFC 6191). So every connection still ends in order. A reset
-//! would leave no TIME_WAIT either, but it can discard data, and servers log it as an error.
+//! The side that closes a connection first keeps its addresses in TIME_WAIT for a minute, and the
+//! proxy has to forward a client's close. The kernel does not pick such a port again, which limits
+//! one instance to 470 connections a second. But Linux lets a socket that is *bound* to the port
+//! reuse it immediately if the former connection had TCP timestamps, which tell the packets of the
+//! two apart (`tcp_twsk_unique`, RFC 6191). So every connection still closes gracefully. A reset
+//! would avoid TIME_WAIT too, but it can discard data, and servers log it as an error.
 //!
-//! No other program can connect from a bound port. So the system chooses the ports as long as it has plenty, and all
-//! instances share the few that the proxy binds.
+//! No other process can connect from a bound port. So the kernel picks the ports as long as it has
+//! plenty, and all instances share the few that the proxy binds.
 //!
 //! With the default port range, reuse begins at about 120 connections a second to one instance.
 
@@ -24,8 +25,9 @@ use crate::{builtin::limits::ephemeral_ports::PortRange, lock};
 
 /// Duration of TIME_WAIT on Linux.
 const PERIOD: Duration = Duration::from_secs(60);
-/// Share of the range that the system may choose in one period. Its search for a free port gets slow beyond half of the
-/// range. The ports of two periods can be in TIME_WAIT together, for the clients of this host and again for those of tunnels.
+/// In one period the kernel may pick one in this many ports of the range. Its search for a free
+/// port gets slow beyond half of the range. The ports of two periods can be in TIME_WAIT together,
+/// for the clients of this host and again for those of tunnels.
 const CHOSEN_SHARE: usize = 8;
 /// Number of ports that a connection tries before the system chooses one.
 const ATTEMPTS_MAX: usize = 8;
@@ -40,12 +42,13 @@ struct State {
     next: usize,
 }
 
-/// Connections for which the system has chosen the source.
+/// Counts the connections in one period whose source port the kernel picked.
 #[derive(Debug)]
 struct Period {
     start: Instant,
     count: usize,
-    /// Source of the latest one. A port that is bound at all addresses would conflict with the clients on this host.
+    /// Source address of the latest connection. Ports are bound on its IP, since binding on all
+    /// addresses would conflict with the clients on this host.
     source: SocketAddr,
 }
 

@@ -12,8 +12,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::traffic::{EndpointTraffic, PortTraffic, Traffic};
 
-/// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache to times beyond
-/// any client's patience. The last bucket has no bound.
+/// Upper bounds of the histogram's buckets, in microseconds: from the latency of an in-memory cache
+/// to longer than any client waits. The last bucket has no bound.
 pub const BUCKET_BOUNDS_MICROS: [u64; 14] = [
     500, 1_000, 2_500, 5_000, 10_000, 25_000, 50_000, 100_000, 250_000, 500_000, 1_000_000,
     2_500_000, 5_000_000, 10_000_000,
@@ -39,7 +39,7 @@ pub struct PlaneStatus {
     pub connections_open: usize,
     /// Maximum number of open connections; more wait to be accepted.
     pub connections_max: usize,
-    /// UDP sessions that ended early to make room for others.
+    /// UDP sessions that were evicted to free capacity for others.
     pub udp_sessions_evicted: u64,
     /// Number of failed accepts, for example because the process had no file descriptor left.
     pub accept_failures: u64,
@@ -84,7 +84,7 @@ pub struct TunnelStatus {
     pub handshakes_total: u64,
     /// Incoming handshakes that failed, such as those without a valid key.
     pub rejected_total: u64,
-    /// Incoming handshakes that were closed to make room for others.
+    /// Incoming handshakes that were evicted to free a slot for others.
     pub handshakes_refused: u64,
     /// Streams open now.
     pub streams_open: u64,
@@ -187,14 +187,15 @@ pub struct PortStatus {
     pub mode: ProxyMode,
     /// Whether clients can connect.
     pub listen: ListenState,
-    /// Whether the socket has another number than the port: see [`Self::intake`].
+    /// Whether the socket is bound to a different port number than the ServicePort: see
+    /// [`Self::intake`].
     pub redirected: bool,
     /// Whether connections are steered to that socket.
     pub steered: bool,
-    /// Whether another program has the port at the second address of a guest's proxy.
+    /// Whether another process has bound the port on the secondary address of a guest's proxy.
     #[serde(skip)]
     pub is_twin_taken: bool,
-    /// Whether an instance has spoken first, which no HTTP server does.
+    /// Whether an instance has sent data before the client did, which no HTTP server does.
     pub is_foreign: bool,
     /// Connections open now.
     pub connections_open: u64,
@@ -247,7 +248,7 @@ impl PortStatus {
         }
     }
 
-    /// Returns the way in which clients reach the socket.
+    /// Returns the interception mode: how clients reach the socket.
     pub fn intake(&self) -> Intake {
         match (self.steered, self.redirected) {
             (true, _) => Intake::Steered,
@@ -256,7 +257,8 @@ impl PortStatus {
         }
     }
 
-    /// `in_use` is the code for a port of this protocol that another program has.
+    /// Returns the port's problem, if any. `in_use` is the code to report if another process has
+    /// bound the port.
     fn problem(&self, in_use: Code) -> Option<Problem> {
         let service = &self.service;
         if let ListenState::Failed(error) = &self.listen {
@@ -286,9 +288,9 @@ pub struct EndpointStatus {
     pub connections_total: u64,
     /// Failed attempts to connect.
     pub connect_failures: u64,
-    /// Whether it is selected last because it recently could not be reached.
+    /// Whether the endpoint is ejected: selected last because it recently could not be reached.
     pub avoided: bool,
-    /// Number of times that it became so.
+    /// Number of times that the endpoint was ejected.
     #[serde(default)]
     pub ejections: u64,
     /// Bytes sent to it.
@@ -365,12 +367,13 @@ pub enum ListenError {
     },
 }
 
-/// Cause for a port that another process has.
+/// Reason given for a port that another process has bound.
 const PORT_IN_USE: &str = "another program listens there, or on this port of all addresses";
-// The next two travel between proxies and agents of different versions, in place of variants. Do not reword them.
-/// Cause for a port that a container or program of this host needs.
+// The next two strings are sent between proxies and agents of different versions, in place of enum
+// variants. Do not reword them.
+/// Reason given for a port that a container or process on this host needs.
 const USED_HERE: &str = "a container of this host publishes this port, and answers there itself";
-/// Beginning of the cause for a socket that no packet reaches.
+/// Prefix of the reason given for a socket that no packet reaches.
 const NOT_REDIRECTED: &str = "packets are not redirected to the proxy";
 
 impl std::fmt::Display for ListenError {

@@ -9,7 +9,7 @@ use problem::Problem;
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Numbers by resource type.
+/// Counters by xDS resource type.
 pub type Counts = BTreeMap<&'static str, u64>;
 
 /// Status of the xDS server in `/api/v2/local`.

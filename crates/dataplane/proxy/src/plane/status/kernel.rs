@@ -71,7 +71,8 @@ impl KernelStatus {
         }))
     }
 
-    /// The kernel reports neither latencies nor open connections.
+    /// Adds the kernel's connection counts to `traffic`. It reports neither latencies nor open
+    /// connections.
     pub(super) fn add_to(&self, traffic: &mut Traffic) {
         for (number, port) in self.ports.iter() {
             for endpoint in &port.endpoints {

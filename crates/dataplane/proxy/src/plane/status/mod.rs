@@ -25,7 +25,7 @@ pub enum Detail {
 }
 
 impl Detail {
-    /// Returns the problems that no retry of the loop ends.
+    /// Returns the problems that the loop's retries cannot fix.
     pub fn problems(&self) -> Vec<Problem> {
         match self {
             Self::Builtin(status) => status.problems(),

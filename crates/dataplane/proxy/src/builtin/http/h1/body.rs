@@ -112,7 +112,7 @@ impl BodyRelay {
     /// Relays the body to its end, after the bytes in `out`, which is empty then. Calls `on_sent` with the length of each part.
     ///
     /// # Errors
-    /// When it breaks off.
+    /// When reading or writing the body fails.
     pub(super) async fn relay(
         &mut self,
         from: &mut Reader<'_>,
@@ -151,7 +151,7 @@ impl BodyRelay {
     /// Reads the body to its end without sending it, after [`Self::relay`] has failed to write.
     ///
     /// # Errors
-    /// When it breaks off.
+    /// When reading the body fails.
     pub(super) async fn discard(&mut self, from: &mut Reader<'_>) -> io::Result<()> {
         let mut out = Vec::new();
         while !self.is_over() {
@@ -178,7 +178,7 @@ impl BodyRelay {
         parse_trailers(&self.trailers)
     }
 
-    /// Handles the end of the sender's half, which is an error unless it is the end of the body.
+    /// Handles EOF from the sender, which is an error unless EOF delimits the body.
     fn end(&mut self, out: &mut Vec<u8>) -> io::Result<()> {
         if !matches!(self.left, Remaining::UntilEnd) {
             return Err(ErrorKind::UnexpectedEof.into());

@@ -63,7 +63,8 @@ pub(in super::super) async fn forward(
 ) -> Result<(), AttemptError> {
     let mut link = H1Connection::open(attempt, Instant::now(), None).await?;
     let failed = move |failure| attempt.record_failure(failure, link.is_fresh);
-    // The client's requests share their connections, so its login lasts for one request.
+    // The HTTP/2 client's requests share their endpoint connections, so connection-based
+    // authentication lasts for one request only.
     let _login = is_login(&request.head.headers).then(|| link.log_in(attempt.upstream()));
     let progress = Progress::new(!request.body.is_empty());
     let mut out = WriteBuffer::new();
@@ -148,7 +149,7 @@ fn write_request(head: &request::Parts, is_empty: bool, out: &mut Vec<u8>) -> Bo
 /// Sends the body of a request.
 ///
 /// # Errors
-/// When either side breaks off.
+/// When reading from the client or writing to the endpoint fails.
 async fn send_body(
     body: &mut H2Body,
     form: BodyEncoding,

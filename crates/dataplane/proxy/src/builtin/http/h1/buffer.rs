@@ -1,5 +1,6 @@
-//! Buffers for bytes in transit. The thread lends them and gets them back as soon as they are empty: so an idle
-//! connection has none, and a busy one gets a buffer that is still in the cache.
+//! Buffers for bytes in transit. They come from a thread-local pool and return to it as soon as
+//! they are empty, so an idle connection holds none, and a busy one gets a buffer that is still in
+//! the CPU cache.
 
 use std::{
     cell::RefCell,
@@ -35,7 +36,7 @@ struct SpareBuffers {
 /// Read buffer: bytes received from a connection and not consumed yet.
 #[derive(Debug, Default)]
 pub(super) struct ReadBuffer {
-    /// Has no length while it is not needed.
+    /// Zero-length while no buffer is checked out from the pool.
     buffer: Box<[u8]>,
     start: usize,
     end: usize,
@@ -51,8 +52,8 @@ impl ReadBuffer {
         self.start == self.end
     }
 
-    /// Parses a head once it may be complete, and consumes it. `parse` returns its length and its meaning. The first
-    /// `known` bytes were examined before.
+    /// Parses a head once it may be complete, and consumes it. `parse` returns the head's length
+    /// and its parsed form. The first `known` bytes were examined by an earlier call.
     pub(super) fn parse_head<T>(
         &mut self,
         known: &mut usize,
@@ -126,7 +127,7 @@ impl ReadBuffer {
             note_lent(-1);
         }
         if buffer.len() == BUFFER_BYTES {
-            // A thread that ends needs no spare buffers.
+            // `try_with` fails only while the thread exits, when it needs no spare buffers.
             let _ = SPARE.try_with(|spare| {
                 let inputs = &mut spare.borrow_mut().inputs;
                 if inputs.len() < SPARE_MAX {
@@ -143,12 +144,12 @@ impl Drop for ReadBuffer {
     }
 }
 
-/// Write buffer.
+/// Write buffer from the thread-local pool, to which it returns when dropped.
 #[derive(Debug)]
 pub(super) struct WriteBuffer(Vec<u8>);
 
 impl WriteBuffer {
-    /// Takes an empty buffer.
+    /// Takes an empty buffer from the pool.
     pub(super) fn new() -> Self {
         let spare = SPARE.with_borrow_mut(|spare| spare.outputs.pop());
         note_lent(1);
@@ -187,7 +188,7 @@ impl Drop for WriteBuffer {
     }
 }
 
-/// Number of buffers that this thread has lent.
+/// Returns the number of buffers that are checked out from this thread's pool.
 #[cfg(test)]
 pub(in crate::builtin) fn lent() -> isize {
     LENT.get()
@@ -198,7 +199,7 @@ thread_local! {
     static LENT: std::cell::Cell<isize> = const { std::cell::Cell::new(0) };
 }
 
-/// Adds to the number of lent buffers.
+/// Adjusts the count of checked-out buffers, which exists only in tests.
 fn note_lent(_count: isize) {
     #[cfg(test)]
     LENT.set(LENT.get() + _count);

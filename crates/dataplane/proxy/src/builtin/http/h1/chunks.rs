@@ -23,8 +23,8 @@ const SHORT_TRAILER_BYTES_MAX: usize = 4000;
 pub(super) enum BodyEncoding {
     /// In chunks, with the trailers.
     Chunks,
-    /// The same without long trailers, for a client that has not sent `TE: trailers`. Every reader of chunks has to parse
-    /// trailers, but curl fails at a line of 4 KiB.
+    /// Like `Chunks`, but without long trailers, for a client that has not sent `TE: trailers`.
+    /// Every chunked decoder has to parse trailers, but curl fails on a line of 4 KiB.
     ChunksWithShortTrailers,
     /// Unframed, for a receiver that determines the end by other means.
     Plain,
@@ -208,14 +208,15 @@ impl ChunkedDecoder {
                         self.end(form, out)?;
                         ChunkState::Over
                     }
-                    // An end with a bare LF. Its sender has finished, so waiting for another would never end.
+                    // The trailers end with a bare LF. The sender has finished, so waiting for CR
+                    // LF would hang.
                     [b'\n'] | [.., b'\n', b'\n'] | [.., b'\n', b'\r', b'\n'] => {
                         return Err(ChunkError::Trailers);
                     }
                     _ => ChunkState::Trailers,
                 }
             }
-            // These states consume no single bytes.
+            // `advance` handles these states itself, not byte by byte.
             ChunkState::Data(_) | ChunkState::Over => self.state,
         })
     }

@@ -103,9 +103,9 @@ struct H1Client<'a> {
     shared: &'a Shared,
     login: &'a mut Option<Login>,
     head: Request,
-    /// Unsent bytes of an informational response.
+    /// Unsent bytes of an informational (1xx) response.
     interim: Vec<u8>,
-    /// A reset until the response is complete.
+    /// What to do with the connection afterwards. Stays a reset until the response is complete.
     next: NextStep,
 }
 
@@ -140,7 +140,7 @@ impl<'a> ClientSide for H1Client<'a> {
     ) -> Result<(), AttemptError> {
         let mut link = H1Connection::open(attempt, attempt.begun, self.login.as_ref()).await?;
         if link.login.is_none() {
-            // A former login has ended with its connection.
+            // Any earlier connection-based authentication ended with its connection.
             *self.login = if self.head.authenticates_connection {
                 Some(link.log_in(attempt.upstream()))
             } else {
@@ -193,10 +193,11 @@ impl<'a> ClientSide for H1Client<'a> {
         progress: &Progress,
         out: &mut Vec<u8>,
     ) -> Parsed<Option<Response>> {
-        // A client that has begun its body no longer waits.
+        // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= progress.sent_bytes() == 0;
         let reuse = if !progress.has_ended() {
-            // Even while the proxy asks its clients to leave, since that would end the upload. A later response does it.
+            // Keep the connection even while the proxy is shedding clients, since closing it would
+            // abort the upload. A later response closes it.
             Reuse::AfterUpload
         } else if progress.is_whole() && !self.shared.ends_connections(self.port) {
             Reuse::Possible
@@ -236,8 +237,9 @@ impl<'a> ClientSide for H1Client<'a> {
 }
 
 impl H1Client<'_> {
-    /// Sends the request and receives the response. One that arrives at once is left in the buffer of the request; any
-    /// other is relayed. Returns `None` if it broke off.
+    /// Sends the request and receives the response. A response that arrives in one piece is left in
+    /// the request's buffer; any other is relayed here. Returns `None` if the response was cut
+    /// short.
     async fn receive(
         &mut self,
         link: &mut H1Connection,
@@ -246,7 +248,7 @@ impl H1Client<'_> {
         exchange: &mut Exchange<'_>,
         attempt: &Attempt<'_>,
     ) -> Result<Option<Received>, AttemptError> {
-        // A client that has begun its body does not wait.
+        // A client that has started to send its body no longer waits for `100 Continue`.
         self.head.expects_continue &= request.rest.body.data_bytes == 0;
         let (mut endpoint, to) = H1Endpoint::new(link, attempt, &mut request.out, progress);
         let started = exchange.attempts.started;
@@ -316,7 +318,7 @@ impl H1Client<'_> {
         if self.head.expects_continue && !accepts(head.status) {
             return UploadEnd::Abandoned;
         }
-        // The response may end only with the connection.
+        // The response may be delimited by EOF, so shut down the write half now.
         if !head.keeps_client && self.to.half.shutdown().await.is_err() {
             return UploadEnd::Abandoned;
         }
@@ -326,7 +328,8 @@ impl H1Client<'_> {
         let pause_max = pause_max(head.status, &self.shared.limits);
         let end = upload.finish(head.status, pause_max, attempt).await;
         head.keeps_client &= matches!(end, UploadEnd::Whole | UploadEnd::Declined);
-        // The connection of a login serves no other client.
+        // An authenticated connection is kept for its client. Any other is not reused after a late
+        // upload.
         head.keep_alive.take_if(|_| self.login.is_none());
         end
     }
@@ -392,15 +395,16 @@ impl RequestRest<'_> {
         }
     }
 
-    /// Skips the part of the body that the endpoint has declined, since the response has promised the client a further request.
-    /// Returns whether that one comes next.
+    /// Reads and drops the part of the body that the endpoint has declined, since the response told
+    /// the client that the connection stays open. Returns whether the next request can now be read.
     async fn discard(&mut self) -> bool {
         let discarding = tokio::time::timeout(LINGER_MAX, self.body.discard(&mut self.from));
         matches!(discarding.await, Ok(Ok(())))
     }
 
-    /// Forwards the end of the client's half: the endpoint should learn of it, as it would without a proxy. Requests
-    /// that arrive early stay in the read buffer, and the watch ends when that is full.
+    /// Forwards the client's half-close to the endpoint, which would also see it without a proxy.
+    /// Pipelined requests stay in the read buffer; this stops watching the client when the buffer
+    /// is full.
     ///
     /// # Errors
     /// When the client has reset the connection.

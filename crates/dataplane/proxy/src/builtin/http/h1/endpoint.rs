@@ -110,7 +110,8 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
             match ready!(self.from.poll_fill(cx, false)) {
                 Ok(1..) => {}
                 Err(error) if is_host_unreachable(&error) => break AttemptError::Vanished,
-                // An endpoint that closes its half after the client has not lost the request.
+                // If the endpoint closes after the client's half-close was forwarded, the client is
+                // to blame and the request does not count as lost.
                 _ if self.progress.is_half_closed.load(Relaxed) => {
                     break ProxyError::ClientGone.into();
                 }
@@ -120,7 +121,7 @@ impl<C: ClientSide> EndpointSide<C> for H1Endpoint<'_> {
         Poll::Ready(Err(failure))
     }
 
-    /// Leaves the watch to the kernel, which makes the connection fail.
+    /// Lets the kernel monitor the host; it fails the connection if the host is gone.
     fn poll_host(&mut self, _: &mut Context<'_>) -> Poll<()> {
         if !std::mem::replace(&mut self.is_watched, true) {
             watch_host(self.from.half.tcp());

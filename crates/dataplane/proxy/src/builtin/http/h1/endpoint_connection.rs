@@ -31,9 +31,9 @@ use crate::builtin::{
 pub(super) struct H1Connection {
     pub(super) stream: Link,
     pub(super) read_buffer: ReadBuffer,
-    /// Whether it was opened for the current request.
+    /// Whether the connection was opened for the current request, not taken from the pool.
     pub(super) is_fresh: bool,
-    /// Login by which a client has authenticated the connection.
+    /// ID of the login (NTLM or Negotiate) with which a client has authenticated the connection.
     pub(super) login: Option<u64>,
 }
 
@@ -47,9 +47,9 @@ impl H1Connection {
         }
     }
 
-    /// Takes an idle connection for a request that is sent `now`, or opens a new one. The client's own connection,
-    /// from its `login`, is preferred. A request that cannot be repeated must not be sent on another one that is about
-    /// to close.
+    /// Takes an idle connection for a request that is sent `now`, or opens a new one. Prefers the
+    /// connection that the client has authenticated, given by `login`. A request that cannot be
+    /// retried is not sent on any other pooled connection that is about to close.
     ///
     /// # Errors
     /// When the endpoint cannot be connected to.

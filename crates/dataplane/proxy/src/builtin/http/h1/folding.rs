@@ -1,5 +1,6 @@
-//! Fields of a response that continue on indented lines, as nginx sends a value with line breaks in its configuration. A
-//! proxy has to join the lines or reject the response (RFC 9112, 5.2). Pure.
+//! Obsolete line folding: response headers that continue on indented lines, which nginx sends if a
+//! configured value has line breaks. A proxy has to join the lines or reject the response (RFC
+//! 9112, 5.2). No I/O.
 
 use crate::builtin::http::{head_error::HeadError, header_fields::Field};
 

@@ -16,11 +16,11 @@ use crate::builtin::http::header_fields::{
 
 /// Maximum total length of the Connection fields, in bytes: every other field is looked up in them.
 const CONNECTION_BYTES_MAX: usize = 1024;
-/// Number of fields for which there is room on the stack. Nearly all heads have fewer.
+/// Number of header fields that fit into the array on the stack. Nearly all heads have fewer.
 const FIELDS_USUAL: usize = 100;
 
-/// Runs `parse` with room for the fields of a head and their kinds. If the head has many fields, `parse` fails with
-/// [`HeadError::TooLarge`] and runs again with more room.
+/// Runs `parse` with stack arrays for a head's fields and their kinds. If it fails with
+/// [`HeadError::TooLarge`], runs it again with larger arrays on the heap.
 pub(super) fn with_room<'a, T>(
     mut parse: impl FnMut(
         &mut [MaybeUninit<httparse::Header<'a>>],
@@ -148,7 +148,8 @@ impl<'a> HeadInfo<'a> {
                     facts.length = Some(length);
                 }
                 Field::TransferEncoding => {
-                    // Any other coding, or this one twice, would have to be decoded here.
+                    // Any other transfer coding, or `chunked` twice, would have to be decoded by
+                    // the proxy.
                     if facts.is_chunked || !is_1_1 || !value.eq_ignore_ascii_case(b"chunked") {
                         return Err(HeadError::Coding);
                     }
@@ -197,7 +198,8 @@ impl<'a> HeadInfo<'a> {
         Ok(facts)
     }
 
-    /// Returns whether a field is forwarded: neither written anew nor specific to this connection.
+    /// Returns whether the field at index `at` is forwarded unchanged: it is neither rewritten nor
+    /// hop-by-hop.
     pub(super) fn passes(&self, fields: &[httparse::Header<'_>], at: usize) -> bool {
         let kind = self.kinds[at];
         let is_written_anew = matches!(kind, Field::ContentLength | Field::Via);

@@ -62,10 +62,10 @@ use crate::builtin::{
 #[cfg(test)]
 pub(in crate::builtin) use self::buffer::lent;
 
-/// End of the exchange with a client, which determines how its connection is closed.
+/// How the HTTP/1.1 exchange with a client ended, which determines what happens to its connection.
 #[derive(Debug)]
 pub(super) enum End {
-    /// Both sides are done with it.
+    /// Both sides are done with the connection.
     Closed,
     /// The proxy is done; the client may still be sending.
     Linger,
@@ -82,7 +82,7 @@ pub(super) enum End {
 /// Next step after a response.
 #[derive(Debug)]
 enum NextStep {
-    /// Another request. The response was complete at this time.
+    /// Read another request. Holds the time at which the response was complete.
     Request(Instant),
     End(End),
 }
@@ -102,7 +102,7 @@ impl NextStep {
 struct ClientConnection<'a> {
     client: &'a mut TcpStream,
     caller: Caller,
-    /// Client address that endpoints receive.
+    /// Client address that endpoints receive in X-Forwarded-For.
     name: Box<str>,
     port: &'a ServedPort,
     meter: &'a Meter,
@@ -110,7 +110,7 @@ struct ClientConnection<'a> {
     read_buffer: ReadBuffer,
     timer: Timer,
     login: Option<Login>,
-    /// Whether the client may wait for the first words of an endpoint.
+    /// Whether the client may be waiting for the server to speak first.
     may_wait: bool,
 }
 
@@ -122,7 +122,7 @@ struct PendingRequest {
     out: WriteBuffer,
     /// Remainder of the body.
     body: BodyRelay,
-    /// Reason why the request goes to no endpoint.
+    /// Error to respond with instead of forwarding the request.
     refusal: Option<ProxyError>,
     record: Option<Box<AccessRecord>>,
     started: Instant,
@@ -134,7 +134,8 @@ enum ReadError {
     Rejected(ProxyError),
 }
 
-/// Answers requests until either side ends the connection, or until a client that `is_new` has been silent for a while.
+/// Serves requests until either side closes the connection or, if `is_new`, until the client has
+/// sent nothing for a while.
 pub(super) async fn serve_connection(
     client: &mut TcpStream,
     caller: Caller,
@@ -164,7 +165,7 @@ pub(super) async fn serve_connection(
         let mut searched = 0;
         let reading =
             poll_fn(|cx| connection.poll_request(cx, &mut since, is_first, &mut searched));
-        // Boxed, so that a client that waits for its next request takes no memory for answering one.
+        // Boxed, so that an idle client does not hold the memory needed to handle a request.
         let next = match reading.await {
             Ok(pending) => boxed_cold(connection.handle_request(pending)),
             Err(read_error) => boxed_cold(connection.finish(read_error)),
@@ -267,7 +268,7 @@ impl ClientConnection<'_> {
                         limits.client_timeout
                     };
                     let deadline = *since + limit;
-                    // An idle client makes room for those that wait.
+                    // Close an idle connection early if other clients are waiting for capacity.
                     let interval = if is_idle {
                         limits.idle_timeout_crowded()
                     } else {
@@ -294,7 +295,8 @@ impl ClientConnection<'_> {
         }
     }
 
-    /// Returns ready when a new client has sent nothing for so long that it may wait for the first words of an endpoint.
+    /// Returns ready when a new client has been silent for so long that it may be waiting for the
+    /// server to speak first.
     fn is_silent(&mut self, cx: &mut Context<'_>, since: Instant) -> Poll<()> {
         if !self.may_wait || !self.read_buffer.is_empty() {
             return Poll::Pending;

@@ -1,4 +1,4 @@
-//! Request of a client: parsed, and written anew for an endpoint. Pure.
+//! Parses a client's request head and re-encodes it for an endpoint. No I/O.
 //!
 //! RFC 9112 section 3.2 (targets), RFC 9110 sections 7.6 and 7.8.
 
@@ -13,7 +13,8 @@ use crate::builtin::http::{
     header_fields::{Field, VIA_1_0, VIA_1_1, counts_hops, is_idempotent},
 };
 
-/// TE applies to one connection, so Connection has to name it (RFC 9110, 10.1.4).
+/// Headers that ask an endpoint for trailers. TE is hop-by-hop, so Connection has to name it (RFC
+/// 9110, 10.1.4).
 pub(super) const TE_TRAILERS: &[u8] = b"te: trailers\r\nconnection: te\r\n";
 
 /// Properties of a request that are needed until its response is complete.
@@ -23,14 +24,15 @@ pub(super) struct Request {
     pub(super) is_1_1: bool,
     pub(super) is_head: bool,
     pub(super) is_idempotent: bool,
-    /// Whether the client may send another request after it.
+    /// Whether the client may send another request on the connection.
     pub(super) keeps_alive: bool,
     pub(super) asks_upgrade: bool,
     /// Whether the client has asked for `100 Continue`, and has not got it yet.
     pub(super) expects_continue: bool,
     /// Whether the client has asked for trailers.
     pub(super) takes_trailers: bool,
-    /// Whether the endpoint takes later requests on the same connection as those of this user.
+    /// Whether the credentials authenticate the whole connection, so that the endpoint attributes
+    /// later requests on it to this user.
     pub(super) authenticates_connection: bool,
     /// Reason why the request must not be forwarded.
     pub(super) refusal: Option<Refusal>,
@@ -83,7 +85,7 @@ pub(super) fn read(
             None | Some(0) => Framing::Empty,
             Some(length) => Framing::Length(length),
         };
-        // HTTP/2 by upgrade was abolished (RFC 9113, 3.1): such a request applies to this hop and is dropped.
+        // Upgrading to HTTP/2 is obsolete (RFC 9113, 3.1), so `Upgrade: h2c` is not forwarded.
         let names_protocol = facts
             .upgrade
             .is_some_and(|protocol| !protocol.eq_ignore_ascii_case(b"h2c"));
@@ -92,7 +94,8 @@ pub(super) fn read(
             is_1_1,
             is_head: method == "HEAD",
             is_idempotent: is_idempotent(method),
-            // A client that sent two lengths may have meant the other one (RFC 9112, 6.3).
+            // With both Content-Length and chunked framing, the client may have meant the other
+            // one, so the connection is closed (RFC 9112, 6.3).
             keeps_alive: !facts.closes
                 && (is_1_1 || facts.keeps)
                 && !(facts.is_chunked && facts.length.is_some()),

@@ -1,4 +1,4 @@
-//! Response of an endpoint: parsed, and written anew for the client. Pure.
+//! Parses an endpoint's response head and re-encodes it for the client. No I/O.
 //!
 //! RFC 9112 section 6.3 (the end of a body), RFC 9110 section 15.2 (informational responses).
 
@@ -52,8 +52,8 @@ pub(super) enum Reuse {
 /// Message from an endpoint.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ResponseMessage {
-    /// Informational response: the final one is still to come. Contains the bytes for the client, none for one of
-    /// HTTP/1.0.
+    /// Informational (1xx) response; the final one is still to come. Holds the bytes for the
+    /// client, which are empty for an HTTP/1.0 client.
     Interim(Vec<u8>),
     Response(Response),
 }
@@ -88,7 +88,8 @@ pub(super) fn parse_head<T>(
     mut take: impl FnMut(ParsedHead<'_>) -> T,
 ) -> Parsed<T> {
     match parse_unfolded(bytes, is_head, &mut take) {
-        // An indented line reads as an invalid name, so other heads need no search for one.
+        // httparse reports a folded line as an invalid header name, so only then is unfolding
+        // needed.
         Err(HeadError::Malformed(httparse::Error::HeaderName)) => {
             parse_unfolded(&unfolded(bytes)?, is_head, &mut take)
         }
@@ -98,7 +99,8 @@ pub(super) fn parse_head<T>(
 
 fn parser() -> httparse::ParserConfig {
     let mut parser = httparse::ParserConfig::default();
-    // A proxy has to remove the first (RFC 9112, 5.1), and may accept the second (section 4).
+    // A proxy has to remove spaces after a header name (RFC 9112, 5.1), and may accept multiple
+    // spaces in the status line (section 4).
     parser
         .allow_spaces_after_header_name_in_responses(true)
         .allow_multiple_spaces_in_response_status_delimiters(true);
@@ -188,7 +190,8 @@ fn parse_unfolded<T>(
             Some(length) => Framing::Length(length),
             None => Framing::UntilEnd,
         };
-        // An endpoint that sent two lengths may have meant the other one.
+        // With both Content-Length and chunked framing, the endpoint may have meant the other one,
+        // so the connection is not reused.
         let is_sure = !(facts.is_chunked && facts.length.is_some());
         let keeps =
             !facts.closes && (is_1_1 || facts.keeps) && framing != Framing::UntilEnd && is_sure;
@@ -265,7 +268,7 @@ fn write(head: &ParsedHead<'_>, request: &Request, response: &Response, out: &mu
     if !head.facts.has_date {
         write_field(out, "date", &date::now());
     }
-    // The protocol that was accepted, or those that the endpoint requires.
+    // Forward Upgrade: it names the accepted protocol (101) or the required ones (426).
     if matches!(head.status, 101 | 426) {
         out.extend_from_slice(b"connection: upgrade\r\n");
         for (field, kind) in head.fields.iter().zip(head.facts.kinds) {

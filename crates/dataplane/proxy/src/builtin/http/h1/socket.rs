@@ -46,8 +46,9 @@ pub(super) fn split<'a>(
 }
 
 impl Reader<'_> {
-    /// Reads more bytes into the buffer and returns their number, 0 at the end of the stream. The sender of the rest of
-    /// a message, which `is_in_body` or has its beginning in the buffer, need not wait for an acknowledgement.
+    /// Reads more bytes into the buffer and returns their number, or 0 at EOF. When it has to wait
+    /// in the middle of a message (`is_in_body`, or the buffer is not empty), it acknowledges at
+    /// once, so that the sender does not stall on a delayed ACK.
     pub(super) fn poll_fill(
         &mut self,
         cx: &mut Context<'_>,

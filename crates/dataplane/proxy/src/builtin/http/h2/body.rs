@@ -37,7 +37,7 @@ pub(in super::super) trait BodySource {
     /// Next part of a body that has not ended.
     fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<BodyPart>>;
 
-    /// Joins the frames that have arrived, if the source has frames.
+    /// Coalesces the frames that have already arrived, if the source has frames.
     fn join_received(&mut self, _: &mut Context<'_>) {}
 }
 
@@ -48,7 +48,8 @@ pub(in super::super) struct H2Body {
     is_empty: bool,
     /// Data that arrived while the latest part was being relayed. The window of the stream limits it.
     joined: BytesMut,
-    /// Size of the latest part. The sender may continue once that part was relayed.
+    /// Size of the latest part. Its flow-control capacity is released once that part has been
+    /// relayed.
     taken: usize,
     received_bytes: u64,
     /// Parts of a request received so far; `None` if they exceed [`REPLAY_BYTES_MAX`].
@@ -123,16 +124,16 @@ impl BodySource for H2Body {
     }
 
     fn join_received(&mut self, cx: &mut Context<'_>) {
-        // The next part has the error that ends the data.
+        // An error ends this loop; the next `poll_part` reports it.
         while let Poll::Ready(Some(Ok(bytes))) = self.from.poll_data(cx) {
             self.joined.extend_from_slice(&bytes);
         }
     }
 }
 
-/// Runs `work`, which relays a part of the body from `source`, to its end. Data that arrives meanwhile is joined: the
-/// crate `h2` keeps every frame by itself, which takes many times the memory of a small message, and closes the
-/// connection when that is too much.
+/// Runs `work`, which relays a part of the body from `source`, to completion, and coalesces data
+/// that arrives meanwhile. The crate `h2` stores every frame separately, which takes many times the
+/// memory of a small message, and closes the connection when that exceeds its budget.
 pub(in super::super) async fn relay<T>(
     source: &mut impl BodySource,
     work: impl Future<Output = T>,
@@ -151,7 +152,7 @@ pub(in super::super) async fn relay<T>(
 /// Sends a body to its end, and shows each part to `inspect`.
 ///
 /// # Errors
-/// When either side breaks off.
+/// When reading from `source` or writing to `to` fails.
 pub(super) async fn send(
     source: &mut impl BodySource,
     to: &mut SendStream<Bytes>,
@@ -198,7 +199,7 @@ pub(super) async fn write(
         let piece = bytes.split_to(room.min(bytes.len()));
         let is_over = bytes.is_empty();
         let is_end = is_last && is_over;
-        // Receivers count empty frames as an attack.
+        // Skip empty frames, which receivers count as a flooding attack.
         if !piece.is_empty() || is_end {
             to.send_data(piece, is_end)?;
         }

@@ -57,7 +57,7 @@ pub(super) struct ClientConnection {
     pub(super) meter: Arc<Meter>,
     pub(super) shared: Arc<Shared>,
     pub(super) caller: Caller,
-    /// Client address that endpoints receive.
+    /// Client address that endpoints receive in X-Forwarded-For.
     pub(super) name: HeaderValue,
     pub(super) links: Arc<LinkOwner>,
     /// Number of uploads that continue after their response.
@@ -83,7 +83,8 @@ pub(in super::super) struct H2Client<'a> {
 }
 
 impl ClientConnection {
-    /// Responds to a request, with an endpoint's response or an error. Returns whether its upload has outlasted that.
+    /// Responds to a request, with an endpoint's response or an error. Returns whether the upload
+    /// continued after the response.
     pub(super) async fn handle_request(
         self: Arc<Self>,
         request: Request<RecvStream>,
@@ -208,7 +209,7 @@ impl ClientSide for H2Client<'_> {
 impl H2Client<'_> {
     /// Relays an informational response.
     pub(in super::super) fn send_interim(&mut self, head: response::Parts) {
-        // The final response detects a client that is gone.
+        // Errors are ignored: sending the final response detects a client that is gone.
         let _ = self.respond.send_informational(prepared(head));
     }
 
@@ -229,7 +230,7 @@ impl H2Client<'_> {
                 head.headers.append(*name, value);
             }
         }
-        // A response without a message may have its status in the head.
+        // A gRPC response without a message (Trailers-Only) has its status in the head.
         if self.is_grpc && grpc::has_failed(&head.headers) {
             exchange.call.fail();
         }
@@ -297,7 +298,7 @@ impl H2Client<'_> {
         let end = tokio::select! {
             biased;
             end = finishing => end,
-            // The upload does not notice this while it waits for the endpoint.
+            // The upload does not notice a reset by the client while it waits for the endpoint.
             _ = poll_fn(|cx| to.poll_reset(cx)) => UploadEnd::Abandoned,
         };
         match end {
@@ -318,7 +319,8 @@ impl H2Client<'_> {
         }
         let started = Instant::now();
         let is_full = shared.capacity.permits.available_permits() == 0;
-        // Asks other clients to make room, as a client that waits at a listener does.
+        // Mark the proxy as crowded so that idle clients are closed, as for a client that waits at
+        // a listener.
         let _waiting = is_full.then(|| Tally::new(&shared.crowded_ports));
         self.permit = tokio::select! {
             biased;

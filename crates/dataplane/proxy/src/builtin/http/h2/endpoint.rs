@@ -56,7 +56,8 @@ pub(super) async fn forward(
         progress.end(sent)
     });
     let mut upload = Upload::new(sending, &progress);
-    // The test of the host ends with the wait, since other requests queue for it.
+    // Scoped so that the host probe is dropped when the wait ends, since other requests queue for
+    // it.
     let (head, body) = {
         let received_bytes = attempt.upstream().received_bytes.load(Relaxed);
         let host_loss = pin!(lose_host(attempt, received_bytes));
@@ -86,7 +87,7 @@ impl EndpointSide<H2Client<'_>> for H2Endpoint<'_> {
     type Head = Response<RecvStream>;
     const IS_SHARED: bool = true;
 
-    /// The connection has taken the head with the new stream.
+    /// Always ready: the head was handed to the connection when the stream was opened.
     fn poll_sent(&mut self, _: &mut Context<'_>) -> Poll<Result<(), AttemptError>> {
         Poll::Ready(Ok(()))
     }

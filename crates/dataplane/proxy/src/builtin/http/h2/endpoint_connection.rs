@@ -37,8 +37,8 @@ use crate::{
 
 /// Time limit for an endpoint to show that it supports HTTP/2.
 const SETTINGS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which an endpoint is assumed not to support HTTP/2, and the same if it sent nothing at all: it may have
-/// been starting.
+/// How long an endpoint is assumed not to support HTTP/2. The shorter `SILENT_ENDPOINT_TTL` applies
+/// if it closed without sending a frame header, since it may have been starting.
 const HTTP1_ONLY_TTL: Duration = Duration::from_secs(60);
 const SILENT_ENDPOINT_TTL: Duration = Duration::from_secs(1);
 /// Type of the first frame of a server (RFC 9113, 6.5).
@@ -70,7 +70,7 @@ pub(super) async fn open(
     Ok(upstream.h2_pool.add(sender, requests, client, upstream))
 }
 
-/// Starts HTTP/2 on a connection, which will have this number of `requests` in flight.
+/// Starts HTTP/2 on a connection. `requests` counts the requests in flight on it.
 ///
 /// # Errors
 /// Time before the next attempt, when the endpoint does not support HTTP/2.

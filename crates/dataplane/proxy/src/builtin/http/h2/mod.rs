@@ -40,19 +40,22 @@ use crate::builtin::{
 
 /// Maximum number of concurrent requests on one client connection.
 const STREAMS_MAX: u32 = 256;
-/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOWS`] streams share a connection, and with
-/// [`STREAMS_MAX`].
+/// Flow-control window of a stream in bytes, while at most [`FULL_WINDOWS`] streams share a
+/// connection. It shrinks to `STREAM_WINDOW_BYTES_MIN` at [`STREAMS_MAX`] streams.
 const STREAM_WINDOW_BYTES: u32 = 1 << 20;
 const STREAM_WINDOW_BYTES_MIN: u32 = 64 << 10;
-/// Number of streams from which on each further one makes their windows smaller.
+/// Maximum number of streams on a connection that get the full window. With more, all windows
+/// shrink.
 const FULL_WINDOWS: usize = 16;
-/// Flow-control window of a connection in bytes. Receivers that read slowly hold up to 48 MiB, the sum of the windows
-/// with which [`STREAMS_MAX`] streams begin one after the other: the rest is always left for the other streams.
+/// Flow-control window of a connection in bytes. Slow receivers hold up to 48 MiB of it, the sum of
+/// the initial windows of [`STREAMS_MAX`] streams opened one after the other. The rest always
+/// remains for the other streams.
 const CONNECTION_WINDOW_BYTES: u32 = 64 << 20;
 /// Maximum overhead in bytes of small data frames that wait to be joined, on one connection.
 const FRAMES_BUDGET: usize = 128 << 20;
-/// Number of cancelled streams whose late data is expected. Data of further ones counts as an error of the peer, and 1,024
-/// of them end a connection, however long it lives: a client may cancel all of its requests at once, again and again.
+/// Number of cancelled streams for which late data is tolerated. Data on further ones counts as a
+/// peer error, and 1,024 such errors close a connection, however old it is. A client may repeatedly
+/// cancel all of its requests at once.
 const RESET_STREAMS_MAX: usize = 4 * STREAMS_MAX as usize;
 
 /// Flow-control window of each stream on one connection, in bytes.
@@ -64,7 +67,8 @@ impl StreamWindow {
     /// the next call then tries again.
     fn follow(&mut self, streams: usize, announce: impl FnOnce(u32) -> Result<(), h2::Error>) {
         let wanted = stream_window(streams);
-        // Grows late, so that a number of streams around a limit does not change it with every request.
+        // Hysteresis: grow the window late, so that a stream count near a threshold does not change
+        // it with every request.
         let differs = wanted < self.0 || wanted / 4 >= self.0;
         if differs && announce(wanted).is_ok() {
             self.0 = wanted;
@@ -150,7 +154,7 @@ pub(super) async fn serve(
                     pings.iter_mut().for_each(wake_client);
                 }
             }
-            // An idle client makes room for those that wait.
+            // Close an idle connection if other clients are waiting for capacity.
             () = sleep(shared.limits.idle_timeout_crowded()), if streams.is_empty() && !is_retiring => {
                 if shared.is_crowded() {
                     is_retiring = true;
@@ -159,8 +163,9 @@ pub(super) async fn serve(
             }
         }
     }
-    // The streams end with the connection. But a client that has its response leaves as soon as it has sent the last
-    // byte, when the endpoint may still lack a whole window of the body.
+    // Streams end with the connection, except late uploads: a client that has its response
+    // disconnects right after sending its last byte, when the endpoint may still be missing a whole
+    // window of the body.
     drop(connection);
     while client.late_uploads.load(Relaxed) > 0 && streams.join_next().await.is_some() {}
 }

@@ -1,7 +1,7 @@
 //! Moves bytes between two sockets without copying: the kernel passes its own pages on, through a pipe.
 //!
-//! Worthwhile for large transfers without a pause. A pipe takes two file descriptors, so a connection borrows one for
-//! as long as its sender is ahead, and returns it empty.
+//! Worthwhile for large, continuous transfers. A pipe takes two file descriptors, so a connection
+//! borrows one only while its sender has data ready, and returns it empty.
 
 use std::{
     io::{self, ErrorKind},
@@ -79,7 +79,7 @@ impl Pipe {
     fn new() -> io::Result<Self> {
         let permit = PERMITS.try_acquire().map_err(io::Error::other)?;
         let (reader, writer) = pipe_with(PipeFlags::CLOEXEC | PipeFlags::NONBLOCK)?;
-        // Refused when the user has many pipes; then the pipe is smaller.
+        // The kernel refuses this if the user has many pipes; the pipe then keeps its default size.
         let bytes = fcntl_setpipe_size(&writer, PIPE_BYTES).unwrap_or(64 * 1024);
         Ok(Self {
             reader,
@@ -140,7 +140,8 @@ mod tests {
         (near.unwrap(), listener.accept().await.unwrap().0)
     }
 
-    /// Checks all bytes, their order and the end of the half, with a receiver that is slower than the sender.
+    /// Checks all bytes, their order and the half-close, with a receiver that is slower than the
+    /// sender.
     #[tokio::test]
     async fn splice_preserves_order_and_end_of_stream() {
         const BYTES: usize = 251 * 20_000;

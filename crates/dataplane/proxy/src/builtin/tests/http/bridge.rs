@@ -8,7 +8,8 @@ use super::{
     *,
 };
 
-/// Accepts the next connection with a request, and reads its head. Rejects the test for HTTP/2.
+/// Accepts the next connection with a request, and reads its head. Rejects the probe for HTTP/2
+/// support.
 pub(super) async fn accept_request(peer: &mut Peer) -> TcpStream {
     loop {
         let mut endpoint = peer.connection().await;

@@ -33,7 +33,8 @@ async fn respond_early(
     (client, endpoint, head)
 }
 
-/// Moves the clock of the timers. Deadlines of later requests, which come from the system's clock, are that much nearer.
+/// Advances tokio's clock. Deadlines of later requests come from the system clock, and so are that
+/// much nearer.
 async fn skip(seconds: u64) {
     pause();
     advance(Duration::from_secs(seconds)).await;
@@ -169,7 +170,8 @@ async fn unread_body_is_never_parsed_as_a_request() {
 #[tokio::test]
 async fn declined_upload_is_discarded_and_the_next_request_is_served() {
     let mut pair = Rig::scripted(quick()).await;
-    // Long enough for the copy that does not parse. It looks like requests.
+    // Long enough for the relay to copy it without parsing. The body looks like a series of
+    // requests.
     let data = GET.repeat(20_000);
     let chunked = "PUT / HTTP/1.1\r\nHost: w\r\nTransfer-Encoding: chunked\r\n\r\n";
     let chunks = format!("{:x}\r\n{data}\r\n0\r\n\r\n", data.len());

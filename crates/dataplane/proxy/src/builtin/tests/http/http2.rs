@@ -92,7 +92,8 @@ async fn handover_asks_clients_to_reconnect() {
     let first = soon("a response", get_many(&sender, 1).join_all()).await;
     assert_eq!(first[0].as_ref().unwrap(), &200);
 
-    // Requests on their way are answered. The client knows which ones it has not sent, and sends them elsewhere.
+    // Requests in flight get responses. The client knows which ones it has not sent, and sends them
+    // elsewhere.
     let racing = get_many(&sender, 100);
     rig.shutdown.cancel();
     assert_eq!(succeed("the ports", listeners_rx).await.tcp.len(), 1);
@@ -146,7 +147,8 @@ async fn http2_client_leaves_connections_for_other_clients() {
     let responses = get_many(&sender, 20);
     peer.reject_http2().await;
 
-    // One connection belongs to the permit of the client, and half of all permits serve further ones.
+    // The client's own permit covers one connection, and half of all permits may be used for
+    // additional ones.
     let mut links = Vec::new();
     for _ in 0..5 {
         links.push(peer.request().await);

@@ -157,7 +157,7 @@ async fn cookie_keeps_a_draining_instance_and_is_replaced_after_its_end() {
         send(&mut client, &again).await;
         assert!(!read_until(&mut client, "old.").await.contains("set-cookie"));
     }
-    // It has ended, and the routes do not show that yet.
+    // The old instance has exited, but the routes do not show that yet.
     apply(
         &mut rig,
         sticky("cookie", &new, &[endpoint("old", free_address(), 100)]),

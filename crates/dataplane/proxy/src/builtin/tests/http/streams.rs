@@ -323,7 +323,7 @@ async fn unprocessed_request_is_sent_again() {
     let mut first = peer.connection().await;
     first.write_all(&SETTINGS).await.unwrap();
     read_until(&mut first, "hello").await;
-    // It names no stream as the last one.
+    // A GOAWAY frame with last stream ID 0: no request was processed.
     let go_away = [0, 0, 8, 7, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0];
     first.write_all(&go_away).await.unwrap();
 

@@ -2,7 +2,8 @@
 
 use super::*;
 
-/// Entrance to a host that can drop all packets of its present connections, as a firewall that has forgotten them.
+/// Relay in front of a host that can drop all packets of its current connections, like a firewall
+/// that has lost its state.
 struct Firewall {
     address: SocketAddr,
     connections: Arc<std::sync::Mutex<Vec<socket2::Socket>>>,
@@ -28,7 +29,7 @@ impl Firewall {
     }
 
     fn forget(&self) {
-        // `BPF_RET`, with no byte of the packet.
+        // `BPF_RET` with length 0, which drops the packet.
         let drop_all = [socket2::SockFilter::new(6, 0, 0, 0)];
         for connection in crate::lock(&self.connections).iter() {
             connection.attach_filter(&drop_all).unwrap();

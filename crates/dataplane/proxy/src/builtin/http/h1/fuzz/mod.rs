@@ -171,7 +171,8 @@ impl<'a> Relay<'a> {
         None
     }
 
-    /// Receives a head. Returns it as the reference and as `parse` read it; `None` if it is invalid or breaks off.
+    /// Receives a head. Returns it as parsed by the reference parser and by `parse`; `None` if it
+    /// is invalid or truncated.
     async fn head<T>(
         &mut self,
         mut parse: impl FnMut(&[u8]) -> Parsed<T>,
@@ -216,7 +217,7 @@ impl<'a> Relay<'a> {
         let lines = lines.map(<[u8]>::to_vec).collect();
         let sent = sent_head.body(&out[head_bytes..], kind);
         if !body.is_over() {
-            // Only a reset can tell the receiver of a body without framing.
+            // If the body has no framing, only a reset can tell the receiver that it is truncated.
             assert!(
                 sent.is_none() || sent_head.is_open_ended(kind),
                 "a broken body looks complete"

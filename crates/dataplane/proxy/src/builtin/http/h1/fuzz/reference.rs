@@ -1,4 +1,5 @@
-//! A second reader of HTTP/1.1, which shares no code with the proxy and has all bytes at once. Pure.
+//! Reference HTTP/1.1 parser for fuzzing. It shares no code with the proxy and gets all bytes at
+//! once. No I/O.
 
 /// Head of a message, read leniently.
 #[derive(Debug)]
@@ -19,14 +20,14 @@ pub(super) struct Body {
     pub(super) is_canonical: bool,
 }
 
-/// Kind of a message, which decides on its body.
+/// Kind of message, which determines how its body is delimited.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Kind {
-    /// None, unless it is announced.
+    /// Has no body unless a header announces one.
     Request,
-    /// All bytes until the end of the connection, unless it is announced.
+    /// The body runs until EOF unless a header delimits it.
     Response,
-    /// None, even if it is announced.
+    /// Has no body, even if a header announces one.
     Bodiless,
 }
 

@@ -164,7 +164,7 @@ fn assert_single_framing(out: &[u8], framing: Framing) {
 #[test]
 fn keep_alive_depends_on_version_and_connection_field() {
     let contradiction = "Connection: close\r\nConnection: keep-alive\r\n";
-    // A client that sent two lengths may have meant the other one.
+    // With both Content-Length and chunked framing, the client may have meant either.
     let two_lengths = "Content-Length: 3\r\nTransfer-Encoding: chunked\r\n";
     for (version, fields, keeps) in [
         ("1.1", "", true),
