@@ -1,4 +1,4 @@
-//! The exchanges that an agent makes by itself. A cluster in which nothing changes makes almost none.
+//! Key exchanges that an agent starts in the background. An idle cluster runs almost none.
 //!
 //! | occasion | peer | purpose |
 //! |---|---|---|
@@ -29,23 +29,26 @@ use crate::{
     trust::Trust,
 };
 
-/// Time between two exchanges while nothing happens. An exchange costs each side about 2 kB.
+/// Interval between exchanges in an idle cluster. An exchange costs each side about 2 kB.
 const IDLE_INTERVAL: Duration = Duration::from_secs(600);
-/// Delay after a change of the members, to collect changes, and its random part for each member: all contact a new one.
+/// Delay after a membership change, to batch changes. A random delay that grows with the member
+/// count is added, because all members contact a new one.
 const CHANGE_DELAY: Duration = Duration::from_millis(200);
 const DELAY_PER_MEMBER: Duration = Duration::from_millis(5);
-/// Pauses between the exchanges with members that do not answer.
+/// Backoff between exchanges with members that do not respond.
 const RETRIES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(20));
-/// Average number of members that contact a dead one in each of these pauses, and the maximum number that one member contacts.
+/// Average number of members that contact a given dead member per retry. Also the maximum number of
+/// dead members that one member contacts per retry.
 const DEAD_CONTACTS: usize = 3;
-/// Time between two looks for dead members while the members do not change.
+/// Interval between checks for dead members while membership is stable.
 const DEAD_CHECK_INTERVAL: Duration = Duration::from_secs(10);
-/// Number of members that get urgent news from each host that learns it.
+/// Number of members to which each host forwards an urgent update.
 const URGENT_CONTACTS: usize = 8;
-/// Time without a step after which an expulsion counts as abandoned. Its driver waits for answers between two steps.
+/// Time without progress after which an expulsion counts as abandoned. Longer than the exchange
+/// timeout, because the coordinating agent waits for responses between steps.
 const ABANDONED_AFTER: Duration = ANSWER_TIMEOUT.saturating_add(Duration::from_secs(5));
 
-/// Keeps the keys and the roster of this agent current, without end.
+/// Keeps this agent's keys and roster up to date. Never returns.
 pub async fn run(store: Arc<KeyStore>, gossip: Handle) {
     tokio::join!(
         sync_with_members(&store, &gossip),
@@ -83,7 +86,8 @@ async fn sync_with_members(store: &Arc<KeyStore>, gossip: &Handle) {
     }
 }
 
-/// Returns the members with a host key that have missed an exchange, or are not in the roster as they announce themselves.
+/// Returns the members that need an exchange: those with a host key whose last exchange failed, or
+/// whose announced name and key are not in the roster.
 fn due_members(store: &KeyStore) -> Vec<Member> {
     let (trust, mut members) = (store.trust(), store.peers());
     let missed = store.members_with_missed_exchanges(&members);
@@ -92,7 +96,7 @@ fn due_members(store: &KeyStore) -> Vec<Member> {
             return false;
         };
         let enrolled = trust.roster.hosts.get(&fingerprint);
-        // Hosts that share a key have one entry, so they could never all be in it.
+        // Hosts that share a key pair share one roster entry, so only one name can match it.
         let is_shared = |name: &str| store.announces(name, fingerprint);
         let is_known =
             enrolled.is_some_and(|host| host.name == member.name || is_shared(&host.name));
@@ -101,7 +105,8 @@ fn due_members(store: &KeyStore) -> Vec<Member> {
     members
 }
 
-/// Notes the day for the enrolled members, and saves the roster: enrolments are not saved one by one.
+/// Updates the last-seen day of the enrolled members and saves the roster. Enrolments are only
+/// saved in batches.
 async fn renew_enrolments(store: &Arc<KeyStore>) {
     let store = store.clone();
     blocking(move || {
@@ -130,7 +135,8 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
         dead.retain(|lost| !lost.has_left && trust.roster.has_name(&lost.name));
         if dead.is_empty() {
             retries.reset();
-            // The agent may add the members of its last run later, which is no change of the members.
+            // Poll, because the agent may restore dead members from its last run later, which does
+            // not trigger a membership change.
             let _ = timeout(DEAD_CHECK_INTERVAL, members_rx.changed()).await;
             continue;
         }
@@ -142,7 +148,7 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
                 .exchange(lost.addr, ExpectedHost::Named(&lost.name), Extent::News)
                 .await;
             if outcome.is_ok() && store.document() != trust.document {
-                // Gossip would try that member again much later.
+                // The keys changed, so sync now: gossip would retry this member only much later.
                 gossip.exchange_tables(lost.addr);
             }
         });
@@ -151,7 +157,8 @@ async fn sync_with_dead(store: &Arc<KeyStore>, gossip: &Handle) {
     }
 }
 
-/// Whether the members that lack a change cannot go on with this host, or still serve an expelled one.
+/// Whether a change must spread at once, because members without it would lose contact with this
+/// host or keep serving an expelled host or guest.
 fn is_urgent(before: &Trust, after: &Trust) -> bool {
     let mut known = before.document.keys();
     let expelled_guests = |trust: &Trust| {
@@ -181,8 +188,8 @@ async fn spread_urgent_news(store: &Arc<KeyStore>) {
     }
 }
 
-/// Changes the key if an expelled host has it and no other agent does so: the driver has stopped, or the parts of a split
-/// cluster have expelled different hosts.
+/// Rotates a key that an expelled host still has, if no other agent is doing so. This happens when
+/// the coordinating agent has stopped, or the sides of a partition have expelled different hosts.
 async fn complete_expulsions(store: &Arc<KeyStore>) {
     let mut trust_rx = store.subscribe();
     while trust_rx
@@ -191,13 +198,13 @@ async fn complete_expulsions(store: &Arc<KeyStore>) {
         .is_ok()
     {
         let document = store.document();
-        // At random times, so that mostly one agent does it.
+        // Randomised, so that usually only one agent takes over.
         let deadline = Instant::now() + ABANDONED_AFTER.mul_f64(1.0 + rand::random::<f64>());
         let step = trust_rx.wait_for(|trust| trust.document != document);
         let is_abandoned = tokio::time::timeout_at(deadline, step).await.is_err();
         if is_abandoned {
             info!("changing the gossip key, which an expelled host has");
-            // After a failure, the key is still compromised.
+            // After a failure the key is still compromised, so the loop retries.
             let _ = rotation::change(store, KeyChange::Expel, &Default::default()).await;
         }
     }

@@ -1,4 +1,4 @@
-//! The commands `invite` and `expel`, as the agent of the operator's host carries them out.
+//! The agent's side of the `invite` and `expel` commands.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -25,18 +25,19 @@ use crate::{
     store::{Exclusion, KeyStore},
 };
 
-/// Minimum number of digits by which an operator names a fingerprint.
+/// Minimum length of a fingerprint prefix given on the command line.
 const PREFIX_DIGITS_MIN: usize = 8;
-/// Time that `invite` waits for the other members. The line works without them.
+/// How long `invite` waits for other members to learn of the invitation. The join line works even
+/// if they do not.
 const ANNOUNCE_WITHIN: Duration = Duration::from_secs(1);
 
 /// Error of a command. Nothing has changed, unless it is [`Self::Change`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum CommandError {
-    /// This host has no keys to give, or to change.
+    /// This host is not a cluster member, so it cannot hand out or change keys.
     #[error(transparent)]
     NoMember(#[from] Exclusion),
-    /// Hosts without a key could join.
+    /// The cluster still accepts plain text, so hosts without a key could join.
     #[error(
         "gossip of this cluster is not fully encrypted: run `sidecar join-token --finish` first"
     )]
@@ -46,23 +47,23 @@ pub enum CommandError {
         "this agent cannot save the change: make its SIDECAR_STATE_DIR writable, or run the command on another host"
     )]
     NotStored,
-    /// There is no room for another invitation.
+    /// The limit of open invitations is reached.
     #[error(
         "{INVITATIONS_MAX} invitations are open: wait until one expires, or \
          use `sidecar join-token`"
     )]
     TooManyInvitations,
-    /// There is no room for another guest.
+    /// The limit of guests is reached.
     #[error(
         "{GUESTS_MAX} guests are invited, which is the limit: wait until an invitation expires"
     )]
     TooManyGuests,
-    /// There is no room for another expulsion.
+    /// The limit of expulsions is reached.
     #[error(
         "{EXPULSIONS_MAX} hosts are expelled, which is the limit: stop the host, and use `sidecar join-token --rotate`"
     )]
     TooManyExpulsions,
-    /// No host has the name or the fingerprint.
+    /// No host or guest has the given name or fingerprint.
     #[error(
         "{name:?} is neither the name nor the fingerprint of a known host or guest; did you \
          mean {nearest}?"
@@ -73,19 +74,19 @@ pub enum CommandError {
         /// The most similar name of a host.
         nearest: String,
     },
-    /// The driver would know the new key.
+    /// A host cannot expel itself: it would coordinate the rotation and so know the new key.
     #[error(
         "a host cannot expel itself, since it would know the new key: run the command on another host"
     )]
     OwnHost,
-    /// These other members have the key of the host.
+    /// The named members have the same key pair as the host to expel.
     #[error(
         "{0} has the same key pair, from a copy of the state directory, and would be \
          expelled, too: delete {file} on {0} and restart its agent first",
         file = crate::store::host_key_file::FILE
     )]
     SharedKey(String),
-    /// These members cannot follow.
+    /// The named members do not support expulsions.
     #[error(
         "{0} does not support `sidecar expel`: all members need version 0.4.0 or later and a join \
          line; upgrade them first, or stop them and give them a new line afterwards"
@@ -101,46 +102,47 @@ pub enum CommandError {
 pub struct ExpulsionReport {
     /// Name of the expelled host.
     pub host: String,
-    /// Its keys.
+    /// Fingerprints of the expelled host's key pairs.
     pub fingerprints: BTreeSet<Fingerprint>,
-    /// The change of the key.
+    /// Result of the key rotation.
     pub change: ChangeReport,
-    /// Hosts that are no members now, and get the new key when they return.
+    /// Hosts that are currently offline and get the new key when they return.
     pub away: BTreeSet<String>,
-    /// Number of invitations that were open.
+    /// Number of open invitations that the expulsion cancelled.
     pub cancelled: usize,
-    /// Whether it was a guest, for which no key changes.
+    /// Whether a guest was expelled, which needs no key rotation.
     pub is_guest: bool,
-    /// Names of the guests that the host has invited, and that have ended with it.
+    /// Names of the guests that the expelled host had invited, which are revoked with it.
     pub guests: BTreeSet<String>,
 }
 
-/// The change of the join line that a command asks for.
+/// A command's request to change the join line.
 #[derive(Serialize, Deserialize)]
 pub struct JoinOrder {
-    /// The line; `None` to begin a cluster.
+    /// The new join line; `None` to create a cluster.
     pub line: Option<String>,
-    /// For a cluster that begins: the address of this host that the others are to use, if it is not the advertised one.
+    /// For a new cluster: the address at which others should reach this host, if it is not the
+    /// advertised one.
     pub address: Option<IpAddr>,
-    /// Whether the host may leave other hosts for it.
+    /// Whether the host may leave a cluster that has other members.
     pub may_leave: bool,
 }
 
-/// Hides the line.
+/// Redacts the join line.
 impl fmt::Debug for JoinOrder {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("JoinOrder(hidden)")
     }
 }
 
-/// The invitation that a command asks for.
+/// A command's request to create an invitation.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct InvitationOrder {
-    /// Fingerprint of its secret.
+    /// Fingerprint of the invitation's secret.
     pub id: Id,
-    /// Number of hosts that it admits.
+    /// Number of hosts that the invitation admits.
     pub uses: u32,
-    /// Time for which it is valid.
+    /// How long the invitation is valid.
     pub ttl: Duration,
 }
 
@@ -176,18 +178,18 @@ pub async fn invite(
     Ok(invitation)
 }
 
-/// The guest that a command asks for.
+/// A command's request to invite a guest.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct GuestOrder {
-    /// Its key.
+    /// Fingerprint of the guest's key pair.
     pub fingerprint: Fingerprint,
-    /// Its name.
+    /// Name of the guest.
     pub name: String,
     /// See [`GuestAccess::key`].
     pub key: TunnelKey,
-    /// Its services.
+    /// The services that the guest may use.
     pub only: Scope,
-    /// Time for which it is valid.
+    /// How long the guest has access.
     pub ttl: Duration,
 }
 
@@ -229,7 +231,7 @@ async fn announce(store: &Arc<KeyStore>) {
     let announced = sys::task::spawn(async move {
         store.exchange_with_all(store.peers(), Extent::News).await;
     });
-    // A silent member does not delay the line.
+    // An unresponsive member must not delay the command's output.
     let _ = tokio::time::timeout(ANNOUNCE_WITHIN, announced).await;
 }
 
@@ -250,11 +252,11 @@ async fn require_member(store: &Arc<KeyStore>) -> Result<(), CommandError> {
     can_save.then_some(()).ok_or(CommandError::NotStored)
 }
 
-/// Expels the host with this name or fingerprint, and changes the key. For a host that is expelled already, it completes the
-/// change. The subject may also be a guest.
+/// Expels the host or guest with the name or fingerprint `subject`, and rotates the key for a host.
+/// If the host is already expelled, only completes the rotation.
 ///
 /// # Errors
-/// If the host is unknown, or a member could not follow.
+/// If the host is unknown, or a member does not support expulsions.
 pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionReport, CommandError> {
     require_member(store).await?;
     if let Some(target) = Target::find_guest(subject, &store.trust().roster) {
@@ -267,7 +269,7 @@ pub async fn expel(store: &Arc<KeyStore>, subject: &str) -> Result<ExpulsionRepo
     let unable = members.iter().filter(|member| lacks_host_key(member));
     require_none(unable, CommandError::Unable)?;
     let census = take_census(store, subject, &members).await?;
-    // The members may have told this host that it is expelled itself.
+    // Check again: the census may have revealed that this host is expelled itself.
     require_member(store).await?;
 
     let target = Target::find(subject, &store.trust().roster, &members, &census.absent);
@@ -321,13 +323,13 @@ async fn expel_guest(
             }
         })
         .await;
-    // A guest has no key, so this only gives the roster to all members.
+    // A guest has no gossip key, so this only distributes the roster to all members.
     let mut change = rotation::change(store, KeyChange::Expel, &BTreeSet::new()).await?;
     let away = change
         .problems
         .extract_if(.., |_, problem| *problem == KeyProblem::Away);
     let away = BTreeSet::from_iter(away.map(|(name, _)| name));
-    // The other problems are those of hosts that serve no guests.
+    // Other problems only affect hosts that cannot serve guests, so they do not matter here.
     let may_serve =
         |problem: &KeyProblem| matches!(problem, KeyProblem::Silent(_) | KeyProblem::NoKey);
     change.problems.retain(|_, problem| may_serve(problem));
@@ -355,9 +357,9 @@ fn require_none<'a>(
 
 /// Names of the hosts that a census has not reached.
 struct Census {
-    /// Members that do not answer.
+    /// Members that did not respond.
     silent: BTreeSet<String>,
-    /// Hosts that any member misses.
+    /// Hosts that at least one member reports as failed or left.
     absent: BTreeSet<String>,
 }
 
@@ -375,7 +377,7 @@ async fn take_census(
         let fingerprint = member_meta::host_key(&member.meta);
         member.name == subject || fingerprint.is_some_and(|key| is_prefix(subject, key))
     };
-    // The host itself may be stolen or silent, so it is not asked.
+    // Skip the host to expel, which may be stolen or unresponsive.
     let others = members.iter().filter(|member| !is_subject(member)).cloned();
     let mut with_own_keys = Vec::new();
     for (member, outcome) in store
@@ -410,7 +412,7 @@ fn unknown(store: &KeyStore, subject: &str, absent: &BTreeSet<String>) -> Comman
     }
 }
 
-/// The host of an expulsion.
+/// The host or guest to expel.
 #[derive(Debug, PartialEq, Eq)]
 struct Target {
     name: String,
@@ -419,7 +421,8 @@ struct Target {
 }
 
 impl Target {
-    /// A name stands for all installations that have had it, and a fingerprint for one.
+    /// Looks up a host. A name matches every installation that has used it; a fingerprint matches
+    /// only one.
     fn find(
         subject: &str,
         roster: &Roster,
@@ -438,7 +441,7 @@ impl Target {
         };
         let named = hosts.iter().filter(|(_, name)| *name == subject);
         let named = BTreeSet::from_iter(named.map(|(key, _)| *key));
-        // A host that was last seen with an older version has no key.
+        // A host that last ran an older version has no host key, so `named` may be empty.
         if !named.is_empty() || absent.contains(subject) {
             return Some(target(subject, named, false));
         }
@@ -453,7 +456,8 @@ impl Target {
         Some(target(&latest.host, latest.fingerprints.clone(), true))
     }
 
-    /// A name stands for all lines that have it, unless a host has it too.
+    /// Looks up a guest. A name matches all guest invitations with that name, unless a host has the
+    /// name too.
     fn find_guest(subject: &str, roster: &Roster) -> Option<Self> {
         let is_name = |name: &str| name == subject && !roster.has_name(subject);
         let guests = roster.guests.iter();
@@ -470,7 +474,7 @@ impl Target {
     }
 }
 
-/// Adds the expulsion. Returns the number of invitations that it cancels.
+/// Adds the expulsion to the roster. Returns the number of invitations that it cancels.
 async fn record(
     store: &Arc<KeyStore>,
     target: &Target,
@@ -491,7 +495,8 @@ async fn record(
             if trust.roster.expulsions.len() >= EXPULSIONS_MAX {
                 return Err(CommandError::TooManyExpulsions);
             }
-            // The old disk of a reinstalled host is not a host that is away.
+            // Drop the old key pairs of reinstalled hosts, so that they do not count as offline
+            // hosts.
             let live_names: HashSet<_> = live.values().collect();
             let hosts = &mut trust.roster.hosts;
             hosts.retain(|key, host| live.contains_key(key) || !live_names.contains(&host.name));
@@ -502,7 +507,8 @@ async fn record(
         .await
 }
 
-/// Returns the hosts that get the new key when they return. Other absent ones stay in the report, as locked out.
+/// Returns the offline hosts that get the new key when they return. Offline hosts that are not in
+/// the roster stay in the report, marked as locked out.
 fn sort_absent(roster: &Roster, report: &mut ChangeReport) -> BTreeSet<String> {
     let problems = &mut report.problems;
     problems.retain(|name, problem| *problem != KeyProblem::Away || !roster.has_name(name));

@@ -1,5 +1,5 @@
-//! The beginning of a guest's connection to a member. The handshake proves the guest, and the pass in the member's greeting proves
-//! the member. The crate `guest` has the messages that follow.
+//! The handshake of a guest's connection to a member. TLS authenticates the guest, and the pass in
+//! the member's greeting authenticates the member. The `guest` crate defines the later messages.
 
 use std::{collections::BTreeSet, io};
 
@@ -17,7 +17,7 @@ use crate::{
     trust::Refusal,
 };
 
-/// A guest as a client.
+/// The client side of a guest connection.
 #[derive(Debug, Clone)]
 pub struct GuestHost {
     own: OwnHost,
@@ -27,19 +27,19 @@ pub struct GuestHost {
 /// Error of a guest's connection.
 #[derive(Debug, thiserror::Error)]
 pub enum ConnectError {
-    /// A member says that the invitation is over.
+    /// A member reports that the invitation has expired or was revoked.
     #[error(transparent)]
     Ended(Refusal),
     /// This machine does not serve the guest. Another one may.
     #[error(transparent)]
     Refused(Refusal),
-    /// There was no answer.
+    /// The connection failed or the host did not respond.
     #[error(transparent)]
     Failed(#[from] io::Error),
 }
 
 impl From<Refusal> for ConnectError {
-    /// Sorts the refusal of a proven member.
+    /// Classifies a rejection from an authenticated member.
     fn from(refusal: Refusal) -> Self {
         match refusal {
             Refusal::Expired(_) | Refusal::GuestExpelled(_) => Self::Ended(refusal),
@@ -49,7 +49,7 @@ impl From<Refusal> for ConnectError {
 }
 
 impl GuestHost {
-    /// Returns the guest with this line.
+    /// Creates the client from a guest's join line.
     ///
     /// # Errors
     /// If the TLS library rejects a setting.
@@ -60,7 +60,7 @@ impl GuestHost {
         })
     }
 
-    /// Greets a member. Returns the connection with the name of the member.
+    /// Performs the handshake with a member. Returns the connection and the member's name.
     ///
     /// # Errors
     /// If the other side is no member, is one of the `expelled` hosts, or does not serve this guest.
@@ -80,7 +80,8 @@ impl GuestHost {
         };
         connection.send(&greeting).await?;
         let (theirs, peer) = connection.receive_greeting().await?;
-        // Before its refusal counts: a stranger must not end the guest.
+        // Authenticate the peer before believing its rejection: an untrusted host must not be able
+        // to make the guest give up.
         if !has_pass(peer.fingerprint, &peer.passes, &self.pass_key) {
             return Err(ConnectError::Refused(Refusal::UnknownGuest));
         }
@@ -96,17 +97,18 @@ impl GuestHost {
 pub struct IncomingGuest {
     pub(crate) connection: PeerConnection,
     pub(crate) purpose: Purpose,
-    /// Strangers count against the limits of gossip.
+    /// Held so that unauthenticated clients count against gossip's connection limits.
     pub(crate) _turn: Turn,
 }
 
 impl IncomingGuest {
-    /// The key that it has proved.
+    /// Fingerprint of the key that the client authenticated with.
     pub fn fingerprint(&self) -> Fingerprint {
         self.connection.peer
     }
 
-    /// Greets it, and refuses it unless this agent `is_serving`. Returns the connection if the guest goes on with it.
+    /// Sends the member's greeting, which rejects the guest unless this agent `is_serving`. Returns
+    /// the connection if the guest was accepted and wants to follow the catalog.
     ///
     /// # Errors
     /// If the connection fails.
@@ -136,12 +138,12 @@ impl IncomingGuest {
 }
 
 impl KeyStore {
-    /// Returns the guest with this key.
+    /// Authorises the guest with this fingerprint, and returns its roster entry.
     ///
     /// # Errors
     /// If this host may not serve it now.
     pub fn judge_guest(&self, fingerprint: Fingerprint) -> Result<Guest, Refusal> {
-        // An expelled host has no current news, not even of the guest's end.
+        // An expelled host gets no updates, so it would not know if the guest was revoked.
         self.require_membership().map_err(|_| Refusal::NotServing)?;
         self.trust().judge_guest(fingerprint, now()).cloned()
     }

@@ -1,7 +1,8 @@
-//! The line of a guest.
+//! The join line of a guest.
 //!
-//! A guest stores nothing. Its line has a secret, from which it derives its key pair and the key of the members' passes. The
-//! roster has the fingerprint of the pair and that key, so every member can admit it, and none can act as the guest.
+//! A guest stores nothing. From the secret in its join line it derives its key pair and the key for
+//! the members' passes. The roster holds only the pair's fingerprint and the pass key, so every
+//! member can admit the guest, but none can impersonate it.
 
 use std::io;
 
@@ -21,7 +22,7 @@ pub struct GuestLine {
     secret: Key,
     /// Name of the cluster.
     pub cluster_name: String,
-    /// Members to begin with, as in [`JoinToken::seeds`].
+    /// Members to contact first, as in [`JoinToken::seeds`].
     pub seeds: Vec<String>,
 }
 
@@ -42,7 +43,7 @@ impl GuestLine {
     /// Parses a line, as [`JoinToken::parse`] does.
     ///
     /// # Errors
-    /// If it is damaged, or that of a host.
+    /// If the line is damaged, or is meant for a host.
     pub fn parse(text: &str) -> Result<Self, TokenError> {
         let token = JoinToken::parse_as(GUEST, text)?;
         Ok(Self {
@@ -52,7 +53,7 @@ impl GuestLine {
         })
     }
 
-    /// Returns the line as one word.
+    /// Encodes the line as a single shell word.
     pub fn encode(&self) -> Zeroizing<String> {
         let token = JoinToken {
             key: self.secret.clone(),
@@ -70,7 +71,7 @@ impl GuestLine {
         self.derive(b"guest's pair")
     }
 
-    /// Returns the fingerprint of that pair.
+    /// Returns the fingerprint of the guest's key pair.
     pub fn fingerprint(&self) -> Fingerprint {
         KeyPair::new(&self.host_key()).fingerprint
     }

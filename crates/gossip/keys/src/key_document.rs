@@ -1,7 +1,9 @@
-//! What the agents of a private cluster agree on: the keys, and how far a change has come. Pure.
+//! The key document, which all agents of a private cluster share: the gossip keys and the progress
+//! of a key change. No I/O.
 //!
-//! Every change increases the revision, and the highest revision wins. The serialised form is that of the file in the state
-//! directory and of messages between agents, which are encrypted: fields may be added, but never changed.
+//! Every change increases the revision, and the highest revision wins. The same serialised form is
+//! used in the state directory and in the encrypted messages between agents, so fields may be
+//! added, but never changed.
 
 use data_encoding::BASE64;
 use memberlist::{Key, Keyring};
@@ -25,17 +27,18 @@ pub enum Protection {
     Private,
 }
 
-/// Content of the file in the state directory.
+/// Content of the key file in the state directory.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredKeys {
     /// The keys.
     pub document: KeyDocument,
-    /// Key of the join token with which the agent was started last. The document forgets it after [`RETIRED_MAX`] others.
+    /// Key of the join token that the agent last started with. Stored separately, because the
+    /// document remembers only [`RETIRED_MAX`] retired keys.
     pub token: Option<Key>,
 }
 
 impl StoredKeys {
-    /// Returns the keys, unless `token` is of another cluster.
+    /// Returns the stored keys, unless `token` belongs to another cluster.
     pub(super) fn resumed(&self, token: &JoinToken) -> Option<&KeyDocument> {
         let document = &self.document;
         let is_known = document.knows(&token.key) || self.token.as_ref() == Some(&token.key);
@@ -65,23 +68,25 @@ pub struct KeyDocument {
     pub revision: u64,
     /// Protection of gossip.
     pub protection: Protection,
-    /// Key that encrypts.
+    /// The primary key, which encrypts outgoing gossip.
     key: Key,
     /// Key that is being distributed, and does not encrypt yet.
     next: Option<Key>,
-    /// Keys that encrypted before, and are valid until the change is finished.
+    /// Former primary keys, which stay valid until the change is finished.
     old: Vec<Key>,
-    /// Keys that are no longer valid. They tell an old join token from that of another cluster.
+    /// Keys that are no longer valid. Kept to distinguish an outdated join token from another
+    /// cluster's token.
     retired: Vec<Key>,
 }
 
 impl KeyDocument {
-    /// The keys of a cluster that begins with this token.
+    /// Returns the initial keys of a cluster created with `token`.
     pub fn of(token: &JoinToken) -> Self {
         Self::new(token.key.clone(), token.is_open)
     }
 
-    /// The keys of a cluster that begins with this key; `is_open` if its gossip stays in plain text for now.
+    /// Returns the initial keys of a cluster created with `key`. With `is_open`, gossip stays in
+    /// plain text for now.
     pub fn new(key: Key, is_open: bool) -> Self {
         Self {
             revision: 0,
@@ -108,7 +113,7 @@ impl KeyDocument {
         &self.key
     }
 
-    /// All valid keys, the one that encrypts first.
+    /// All valid keys, the primary key first.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Key> {
         [&self.key].into_iter().chain(&self.next).chain(&self.old)
     }
@@ -139,7 +144,8 @@ impl KeyDocument {
         self.protection != Protection::Open
     }
 
-    /// Whether this document replaces another one. Of two concurrent changes, one wins on all hosts.
+    /// Whether this document should replace `other`. All hosts pick the same winner among
+    /// concurrent changes.
     pub fn supersedes(&self, other: &Self) -> bool {
         // The serialised form breaks a tie between equal revisions in the same way on all hosts.
         let (ours, theirs) = (self.encode(), other.encode());
@@ -190,7 +196,7 @@ impl KeyDocument {
         Keyring::from_keys(self.keys().cloned()).is_ok()
     }
 
-    /// The next revision, which encrypts with the distributed key.
+    /// Returns the next revision, in which the distributed key is the primary key.
     #[must_use]
     pub fn with_next_in_use(&self) -> Self {
         let mut document = self.protected(self.protection);
@@ -207,7 +213,7 @@ impl KeyDocument {
         self.without_keys(|key| self.old.contains(key))
     }
 
-    /// The next revision without the unwanted ones of the keys that do not encrypt.
+    /// Returns the next revision, with every non-primary key that `is_unwanted` retired.
     pub(super) fn without_keys(&self, is_unwanted: impl Fn(&Key) -> bool) -> Self {
         let mut document = self.protected(self.protection);
         let old = document.old.extract_if(.., |key| is_unwanted(key));
@@ -263,7 +269,7 @@ struct DocumentForm {
     next: Option<String>,
     old: Vec<String>,
     retired: Vec<String>,
-    /// Only in the file.
+    /// Key of the last join token. Only stored on disk, never sent to other agents.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     token: Option<String>,
 }
@@ -291,7 +297,7 @@ fn encode_key(key: &Key) -> String {
     BASE64.encode(key.secret_bytes())
 }
 
-/// Parses a key, and erases its text.
+/// Parses a key, and zeroes its text.
 fn decode_key(text: String) -> Option<Key> {
     parse_key(&Zeroizing::new(text)).ok()
 }
@@ -354,7 +360,7 @@ pub(crate) mod tests {
         let stored = StoredKeys::decode(&stored.encode()).unwrap();
         assert_eq!(KeyDocument::resumed(Some(&stored), &token(0)), document);
         assert_ne!(KeyDocument::resumed(Some(&stored), &token(1)), document);
-        // Other agents do not need it.
+        // The token is not sent to other agents.
         assert!(!document.encode().contains("token"));
     }
 

@@ -19,9 +19,10 @@ use sys::files::secret_file;
 
 use super::token::JoinToken;
 
-/// Part of the agent in problems.
+/// Component name under which problems are reported.
 const PART: &str = "keys";
-/// Remedy that no command on this host replaces: a new key would cut the host off.
+/// Suggested fix for an unusable key file. It offers no command, because generating a new key would
+/// cut the host off.
 const COPY: &str = "copy the file from another host of the cluster; for a new cluster, `sidecar keygen` makes a key";
 
 /// Source of gossip keys.
@@ -135,7 +136,8 @@ pub async fn follow(path: PathBuf, gossip: Handle, shutdown: CancellationToken) 
     secret_file::follow(path.clone(), shutdown, |text| take(&path, &gossip, text)).await;
 }
 
-/// Applies the keys of the file. Otherwise returns the problem with its consequence.
+/// Applies the keys in the file. On failure, returns a problem that says the previous keys stay in
+/// use.
 fn take(path: &Path, gossip: &Handle, text: io::Result<Zeroizing<String>>) -> Result<(), Problem> {
     let keyring = read(path, text).map_err(|mut problem| {
         problem

@@ -1,9 +1,9 @@
-//! Gossip keys of an agent, and the hosts that may have them. No error and no log line contains any part of a key. `memberlist`
-//! implements the encryption.
+//! An agent's gossip keys, and the rules for which hosts may have them. Errors and log lines never
+//! contain any part of a key. `memberlist` implements the encryption.
 //!
 //! A host gets its keys in one of two ways:
 //!
-//! - `key_file`: from variables or a file of its operator, who changes them on every host;
+//! - `key_file`: from environment variables or a file, which the operator changes on every host;
 //! - `token`: from a join line, which has the key or an invitation. Then the agents keep and change the keys themselves.
 //!
 //! | module | job |

@@ -26,12 +26,12 @@ use crate::{
 
 /// Name and version of the protocol, for ALPN.
 const PROTOCOL: &[u8] = b"sidecar-call/1";
-/// Maximum length of a greeting, which any machine may send.
+/// Maximum length of a greeting. Small, because any untrusted machine may send one.
 const GREETING_BYTES_MAX: usize = 8 << 10;
 /// Maximum length of a message from a trusted peer.
 const MESSAGE_BYTES_MAX: usize = 32 << 20;
 
-/// This host as a party to connections.
+/// This host's identity and TLS configuration for peer connections.
 #[derive(Clone)]
 pub struct OwnHost {
     /// Its name.
@@ -50,14 +50,15 @@ impl fmt::Debug for OwnHost {
     }
 }
 
-/// First message of each side. It has no secret, except for an invitation, which only its inviter gets.
+/// The first message that each side sends. It contains no secret, except for an invitation, which
+/// is only sent to its inviter.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Greeting {
     pub(crate) name: String,
     pub(crate) cluster: (String, String),
     pub(crate) passes: Vec<Pass>,
-    /// Digest of the sender's expulsions; `None` to ask for the whole roster in any case.
+    /// Digest of the sender's expulsions; `None` to always request the whole roster.
     pub(crate) expulsions: Option<Id>,
     /// From a client without keys: the secret of its invitation.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -65,36 +66,39 @@ pub(crate) struct Greeting {
     /// From a [candidate](crate::join::trial_join): its gossip address.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) candidate: Option<SocketAddr>,
-    /// From a guest.
+    /// From a guest: why it connects.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) guest: Option<Purpose>,
-    /// From a client: whether members cannot reach it, so that it may be absent for them. It connects by itself after each change.
+    /// From a client: whether members cannot reach it, and so may consider it offline. Such a
+    /// client connects on its own after each key change.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) is_detached: bool,
-    /// From a server: the reason why the connection ends here.
+    /// From a server: why it rejects the client. The connection is then closed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<Refusal>,
-    /// From a server whose operator manages its keys. The connection ends here.
+    /// From a server with operator-managed keys: its encryption settings. The connection is then
+    /// closed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) own_keys: Option<Verification>,
 }
 
-/// Reason for the connection of a guest.
+/// Why a guest connects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Purpose {
-    /// It wants the catalog and its changes.
+    /// The guest subscribes to the catalog and its changes.
     Follow,
-    /// It tests whether it reaches this host. The connection ends after the greetings.
+    /// The guest only tests whether this host is reachable. The connection closes after the
+    /// greetings.
     Probe,
 }
 
-/// The settings of a host for gossip in plain text.
+/// Whether a host enforces gossip encryption in each direction.
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Verification {
-    /// Whether it rejects plain text.
+    /// Whether the host rejects plain text.
     pub(crate) incoming: bool,
-    /// Whether it encrypts.
+    /// Whether the host encrypts outgoing gossip.
     pub(crate) outgoing: bool,
 }
 
@@ -110,17 +114,17 @@ impl Verification {
 /// An established connection.
 pub struct PeerConnection {
     tls: TlsStream<TcpStream>,
-    /// The key that the other side has proved.
+    /// Fingerprint of the key that the peer authenticated with.
     pub peer: Fingerprint,
     partial: PartialMessage,
 }
 
-/// The part of a message that has arrived.
+/// A partially received message.
 #[derive(Default)]
 struct PartialMessage {
     length: [u8; 4],
     json: Zeroizing<Vec<u8>>,
-    /// Number of bytes in both.
+    /// Number of bytes received so far, across `length` and `json`.
     filled: usize,
 }
 
@@ -131,7 +135,8 @@ impl fmt::Debug for PeerConnection {
 }
 
 impl OwnHost {
-    /// Returns the host with the pair of this `seed`, in the cluster with this name and gossip label.
+    /// Creates the identity from the `seed` of the host's key pair, and its cluster's name and
+    /// gossip label.
     ///
     /// # Errors
     /// If the TLS library rejects a setting.
@@ -158,16 +163,16 @@ impl OwnHost {
         }
     }
 
-    /// Begins the handshake as the client.
+    /// Performs the TLS handshake as the client.
     pub(crate) async fn begin(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
         tcp.set_nodelay(true)?;
         tcp.write_all(&[APP_CONNECTION_MARK]).await?;
-        // An address as the name leaves it out of the handshake.
+        // Using an IP address as the server name omits SNI from the handshake.
         let name = ServerName::from(tcp.peer_addr()?.ip());
         PeerConnection::of(self.connector.connect(name, tcp).await?.into())
     }
 
-    /// Accepts a connection from which nothing was read.
+    /// Performs the TLS handshake as the server. Nothing may have been read from `tcp` yet.
     pub(crate) async fn accept(&self, mut tcp: TcpStream) -> io::Result<PeerConnection> {
         tcp.set_nodelay(true)?;
         let _mark = tcp.read_u8().await?;
@@ -204,12 +209,12 @@ impl PeerConnection {
     /// Receives a message of a trusted peer. Cancel safe.
     ///
     /// # Errors
-    /// If the connection fails, or the message is too long or of another form.
+    /// If the connection fails, or the message is too long or malformed.
     pub async fn receive<T: DeserializeOwned>(&mut self) -> io::Result<T> {
         self.receive_up_to(MESSAGE_BYTES_MAX).await
     }
 
-    /// The same for a peer that is trusted with fewer bytes.
+    /// Like [`Self::receive`], but accepts at most `bytes_max` bytes, for less trusted peers.
     ///
     /// # Errors
     /// As [`Self::receive`].
@@ -260,7 +265,7 @@ impl PeerConnection {
 }
 
 fn decode<T: DeserializeOwned>(json: &[u8]) -> io::Result<T> {
-    // The parser's message is dropped: it may quote a secret.
+    // Discard the parser's error message, which may quote a secret.
     let malformed = |_| io::Error::new(io::ErrorKind::InvalidData, "a malformed message");
     serde_json::from_slice(json).map_err(malformed)
 }

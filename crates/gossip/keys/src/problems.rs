@@ -1,5 +1,5 @@
-//! Problems of the keys. Most are a change that was left half done: everything works in that state, so nothing else shows that
-//! a leaked key still admits hosts.
+//! Reports problems with the gossip keys. Most are half-finished key changes: everything works in
+//! that state, so nothing else would reveal that a leaked key still admits hosts.
 
 use std::{path::Path, sync::Arc, time::Duration};
 
@@ -19,11 +19,12 @@ use crate::{
     trust::{Refusal, Trust},
 };
 
-/// Time after which a step of a change counts as interrupted. A running command waits half as long for the answers of the hosts.
+/// Time after which a step of a key change counts as interrupted. Twice as long as a running
+/// command waits for responses.
 const STEP_TIME_MAX: Duration = Duration::from_secs(20);
 /// Time for an operator to change the key files of all hosts.
 const MANUAL_CHANGE_TIME_MAX: Duration = Duration::from_secs(3600);
-/// Interval at which the keys of an operator are counted.
+/// Interval between checks of the number of operator-managed keys.
 const COUNT_INTERVAL: Duration = Duration::from_secs(2);
 const FINISH: &str = "sudo sidecar join-token --finish";
 /// Remedy and command for a single host without a key.
@@ -32,7 +33,8 @@ pub const INVITE_AND_JOIN: &str = "to join a cluster, paste an invitation from o
 /// See [`INVITE_AND_JOIN`].
 pub const INVITE: &str = "sudo sidecar invite";
 
-/// Returns the problem of an agent without keys and seeds, if an earlier one has encrypted its gossip. Blocks.
+/// Returns the problem to report for an agent that starts without keys and seeds, although an
+/// earlier run encrypted its gossip. Blocks.
 pub fn lost_line(state_directory: &Path) -> Option<Problem> {
     let stored = state_files::read(state_directory).ok()??;
     (stored.token.is_some() && stored.document.protection != Protection::Open).then(|| {
@@ -46,7 +48,7 @@ pub fn lost_line(state_directory: &Path) -> Option<Problem> {
     })
 }
 
-/// Reports the problems of the keys that the agents manage, without end.
+/// Reports problems with agent-managed keys. Never returns.
 pub async fn report(store: Arc<KeyStore>, line: LineSource) {
     tokio::join!(report_changes(&store), report_line(&store, line));
 }
@@ -56,7 +58,7 @@ async fn report_changes(store: &KeyStore) {
     let mut trust_rx = store.subscribe();
     loop {
         let trust = trust_rx.borrow_and_update().clone();
-        // An expulsion passes through an old key without its operator.
+        // An expulsion retires the old key by itself, so the operator need not be told to.
         reporter.set(old_key(&trust.document).filter(|_| !trust.has_compromised_key()));
         let is_other = |newer: &Arc<Trust>| {
             newer.document != trust.document
@@ -68,7 +70,7 @@ async fn report_changes(store: &KeyStore) {
         if has_stalled {
             let problem = compromised_key(&trust).or_else(|| interruption(&trust.document));
             reporter.set(problem.or_else(|| old_key(&trust.document)));
-            // The store has the sender.
+            // Cannot fail: the store owns the sender.
             let _ = trust_rx.wait_for(is_other).await;
         }
     }
@@ -79,10 +81,10 @@ async fn report_line(store: &KeyStore, line: LineSource) {
     let mut trust_rx = store.subscribe();
     loop {
         let expulsion = store.expulsion().map(|command| expelled(command, line));
-        // A stored line is lost together with the keys.
+        // Only a line from the settings matters: a stored line would be lost along with the keys.
         let is_retired = line == LineSource::Setting && store.has_retired_line();
         reporter.set(expulsion.or_else(|| is_retired.then(retired_line)));
-        // The store has the sender.
+        // Cannot fail: the store owns the sender.
         let _ = trust_rx.changed().await;
     }
 }
@@ -104,7 +106,7 @@ fn retired_line() -> Problem {
         .run("sudo sidecar join-token")
 }
 
-/// Reports the members that have this host's key pair, without end.
+/// Reports other members that have this host's key pair, until gossip shuts down.
 pub async fn report_shared_pair(own: String, gossip: Handle) {
     let mut reporter = Reporter::default();
     let mut members_rx = gossip.members_changed();
@@ -162,7 +164,7 @@ fn old_key(document: &KeyDocument) -> Option<Problem> {
     })
 }
 
-/// Returns the problem of a state through which a running command passes.
+/// Returns the problem to report if a key change has stalled in an intermediate state.
 fn interruption(document: &KeyDocument) -> Option<Problem> {
     if document.has_next() {
         let problem = Problem::warning("keys", "the new key is not in use")
@@ -187,7 +189,8 @@ fn interruption(document: &KeyDocument) -> Option<Problem> {
     })
 }
 
-/// Reports that an agent whose operator manages its keys has had several for a long time, without end.
+/// Reports when an agent with operator-managed keys has had several keys for a long time. Never
+/// returns.
 pub async fn report_own_keys(gossip: Handle) {
     report_count(move || gossip.keys().len(), &mut Reporter::default()).await;
 }
@@ -216,7 +219,7 @@ mod tests {
     use super::*;
     use crate::{key_document::tests::token, store::tests::settings};
 
-    /// Returns the last word of the remedy for each problem about the keys of agents, after some time.
+    /// Sleeps for `time`, then returns the flag in the suggested command of each current problem.
     async fn remedies_after(time: Duration) -> Vec<String> {
         sleep(time).await;
         let problems = problem::current().into_iter();

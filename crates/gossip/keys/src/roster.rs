@@ -1,11 +1,15 @@
-//! The hosts of a cluster by their keys, with the invitations, the expulsions and the guests. Pure.
+//! The roster: a cluster's hosts by key fingerprint, and its invitations, expulsions and guests. No
+//! I/O.
 //!
-//! Expulsions are only ever added. Each agent enrols the hosts that prove themselves to it, so the lists of hosts differ, and
-//! are united when rosters meet. There is one exception. An expelled machine can return with a new key pair to an agent that
-//! has missed the expulsion. So a host survives the news of an expulsion only if the roster with that news has it, too, or if an
-//! invitation has admitted it that the expelled machine cannot have had.
+//! Expulsions are only ever added. Each agent enrols the hosts that authenticate to it, so host
+//! lists differ between agents, and merging rosters takes their union. There is one exception,
+//! because an expelled machine could enrol with a new key pair at an agent that has missed the
+//! expulsion. When an agent learns of an expulsion, it keeps a host only if the roster with that
+//! expulsion lists the host too, or if the host was admitted by an invitation that the expelled
+//! machine cannot have had.
 //!
-//! The serialised form is that of the file in the state directory and of messages: fields may be added, but never changed.
+//! The same serialised form is used in the state directory and in messages, so fields may be added,
+//! but never changed.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,22 +20,22 @@ use catalog::{Fingerprint, GuestAccess, Timestamp};
 use net::host_key::fingerprint_of;
 use serde::{Deserialize, Serialize};
 
-/// Maximum number of hosts. Beyond it, those that were seen longest ago are forgotten.
+/// Maximum number of hosts. Beyond it, the least recently seen hosts are evicted.
 const HOSTS_MAX: usize = 16_384;
 /// Maximum number of expulsions. None can be forgotten.
 pub const EXPULSIONS_MAX: usize = 4096;
-/// Maximum number of invitations, and of the hosts that one admits.
+/// Maximum number of invitations. `USES_MAX` is the maximum number of hosts that one admits.
 pub const INVITATIONS_MAX: usize = 256;
 pub const USES_MAX: u32 = 100;
-/// Beginning of the names of all guests.
+/// Prefix of every guest name.
 pub const GUEST_PREFIX: &str = "guest-";
-/// Maximum number of guests whose time is not over.
+/// Maximum number of unexpired guests.
 pub const GUESTS_MAX: usize = 1024;
-/// Time for which an invitation is kept after its end, to explain a refusal.
+/// How long an invitation or guest is kept after it expires, so that a rejection can say why.
 const ENDED_LIFESPAN: Duration = Duration::from_secs(3 * 24 * 3600);
 const DAY_SECONDS: u64 = 24 * 3600;
 
-/// Name of a gossip key, of an invitation or of an expulsion. It reveals no secret.
+/// Identifier of a gossip key, an invitation or an expulsion. It reveals no secret.
 pub type Id = Fingerprint;
 
 /// The hosts of a cluster.
@@ -42,58 +46,62 @@ pub struct Roster {
     pub hosts: BTreeMap<Fingerprint, Enrolment>,
     /// Invitations, by the fingerprint of their secret.
     pub invitations: BTreeMap<Id, Invitation>,
-    /// Expulsions, by random numbers. An expelled host has its own under its fingerprint.
+    /// Expulsions, by random ID. An expelled host stores its own expulsion under its fingerprint.
     pub expulsions: BTreeMap<Id, Expulsion>,
-    /// Guests, by their keys.
+    /// Guests, by the fingerprint of their key pair.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub guests: BTreeMap<Fingerprint, Guest>,
 }
 
-/// A host that has proved its key and a gossip key.
+/// Roster entry of a host that has authenticated and shown that it has a gossip key.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Enrolment {
-    /// Last day on which it was a member, since 1970. It comes first, so that the later entry is the greater one.
+    /// Last day on which the host was a member, in days since 1970. This field comes first so that
+    /// the derived `Ord` sorts by it.
     pub day: u64,
     /// Name of the host.
     pub name: String,
 }
 
-/// An action of a host.
+/// Records which host did something, and when.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Act {
-    /// Its time.
+    /// When it happened.
     pub at: Timestamp,
     /// Name of the host.
     pub host: String,
-    /// Key of the host.
+    /// Fingerprint of the host's key pair.
     pub fingerprint: Fingerprint,
 }
 
 /// Permission for some hosts to fetch the keys from the inviter.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Invitation {
-    /// Its creation by the inviter. Only the inviter admits hosts, so no two agents spend the same use.
+    /// Who created the invitation, and when. Only the inviter admits hosts, so two agents cannot
+    /// spend the same use.
     pub made: Act,
-    /// End of its validity, by the inviter's clock.
+    /// Expiry time, by the inviter's clock.
     pub until: Timestamp,
     /// Number of hosts that it admits.
     pub uses: u32,
     /// The hosts that it has admitted.
     pub admitted: BTreeSet<Act>,
-    /// Whether an expulsion has ended it: the expelled host may have had the line.
+    /// Whether an expulsion has cancelled the invitation, because the expelled host may have had
+    /// its join line.
     pub is_cancelled: bool,
 }
 
 /// The removal of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Expulsion {
-    /// The command.
+    /// Who ran the `expel` command, and when.
     pub made: Act,
     /// Name of the expelled host.
     pub host: String,
-    /// Its keys: one for each installation under that name, and none if it never had one.
+    /// Fingerprints of the expelled host: one per installation under that name. Empty if it never
+    /// had a host key.
     pub fingerprints: BTreeSet<Fingerprint>,
-    /// The gossip keys that it may have.
+    /// IDs of the gossip keys that the expelled host may have.
     #[serde(rename = "burned")]
     pub compromised: BTreeSet<Id>,
 }
@@ -101,18 +109,18 @@ pub struct Expulsion {
 /// An invited guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Guest {
-    /// The command.
+    /// Who invited the guest, and when.
     pub made: Act,
-    /// Its name. Several lines may have the same.
+    /// Name of the guest. Several guest invitations may share a name.
     pub name: String,
-    /// Its rights.
+    /// The guest's access rights.
     pub access: GuestAccess,
-    /// The expulsion of the guest, or of its inviter.
+    /// The expulsion, of the guest or of its inviter, that revoked the guest.
     pub ended: Option<Act>,
 }
 
 impl Guest {
-    /// Whether members serve it at this time.
+    /// Whether the guest is neither revoked nor expired at `now`.
     pub fn is_valid(&self, now: Timestamp) -> bool {
         self.ended.is_none() && now < self.access.until
     }
@@ -121,11 +129,11 @@ impl Guest {
 /// State of an invitation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum InvitationState {
-    /// It admits another host.
+    /// The invitation can admit another host.
     Open,
-    /// It has admitted all its hosts.
+    /// The invitation has no uses left.
     UsedUp,
-    /// Its time is over.
+    /// The invitation has expired.
     Expired,
     /// See [`Invitation::is_cancelled`].
     Cancelled,
@@ -150,7 +158,8 @@ impl Invitation {
     }
 }
 
-/// For each side of a merge, whether it knew all expulsions of the other, so that its hosts can be believed.
+/// For each side of a merge, whether it knew all of the other's expulsions, so that its host list
+/// can be trusted.
 #[derive(Clone, Copy)]
 struct Vetted {
     ours: bool,
@@ -193,7 +202,7 @@ impl Roster {
         fingerprint_of(&Vec::from_iter(self.expulsions.keys().flat_map(|id| id.0)))
     }
 
-    /// Returns the roster without its hosts.
+    /// Returns the invitations, expulsions and guests, without the host list.
     pub(crate) fn decisions(&self) -> Self {
         Self {
             hosts: BTreeMap::new(),
@@ -233,9 +242,10 @@ impl Roster {
         }
     }
 
-    /// Forgets the invitations and guests that have ended long ago, and the earliest ones if there are too many.
+    /// Removes invitations and guests that expired long ago, and the oldest ones if there are too
+    /// many.
     pub(crate) fn forget_old(&mut self, now: Timestamp) {
-        // An expelled guest stays until its time is over: a host that was away would bring it back.
+        // Keep a revoked guest until it expires, or a host that was offline would restore it.
         let lifespan = match self.guests.len() > GUESTS_MAX {
             true => Duration::ZERO,
             false => ENDED_LIFESPAN,
@@ -259,7 +269,7 @@ impl Roster {
 
     /// Adds the content of another roster.
     pub(crate) fn merge(&mut self, theirs: Self) {
-        // Before the expulsions are united: afterwards, nothing shows which side has missed one.
+        // Compute this before merging the expulsions, which hides which side had missed one.
         let vetted = Vetted {
             ours: self.knows_expulsions_of(&theirs),
             theirs: theirs.knows_expulsions_of(self),
@@ -267,15 +277,16 @@ impl Roster {
         self.merge_expulsions(theirs.expulsions);
         self.merge_invitations(theirs.invitations);
         self.merge_guests(theirs.guests);
-        // An expulsion of one side may end an invitation or a guest that only the other side knew. The hosts come after that,
-        // since a cancelled invitation vouches for none.
+        // One side's expulsion may cancel an invitation or guest that only the other side knew.
+        // Merge the hosts afterwards, since a cancelled invitation vouches for no host.
         self.apply_expulsions();
         self.merge_hosts(theirs.hosts, vetted);
     }
 
     fn merge_expulsions(&mut self, theirs: BTreeMap<Id, Expulsion>) {
         for (id, expulsion) in theirs {
-            // Each side adds the keys of the hosts that it finds to have missed the expulsion, so the sets differ.
+            // The sets can differ: each side adds the keys of hosts that it finds have missed the
+            // expulsion.
             let compromised = expulsion.compromised.clone();
             let own = self.expulsions.entry(id).or_insert(expulsion);
             own.compromised.extend(compromised);
@@ -294,27 +305,29 @@ impl Roster {
 
     fn merge_guests(&mut self, theirs: BTreeMap<Fingerprint, Guest>) {
         for (fingerprint, guest) in theirs {
-            // An end wins over none. Of two, all hosts keep the later one, in whichever order they learn them.
+            // A revocation always wins. Of two, all hosts keep the later one, in whatever order
+            // they learn them.
             let ended = guest.ended.clone();
             let own = self.guests.entry(fingerprint).or_insert(guest);
             own.ended = own.ended.take().max(ended);
         }
     }
 
-    /// Unites the hosts, apart from those that may be an expelled machine with a new key pair.
+    /// Merges the host lists, dropping hosts that may be an expelled machine with a new key pair.
     fn merge_hosts(&mut self, theirs: BTreeMap<Fingerprint, Enrolment>, vetted: Vetted) {
-        // A side that has missed an expulsion has gone on enrolling whoever had the old key. So a host that only this side
-        // knows needs an invitation to vouch for it. An honest one without is enrolled again when it shows a newer key.
+        // A side that missed an expulsion kept enrolling anyone with the old key. So a host that
+        // only that side knows needs an invitation to vouch for it. A legitimate host without one
+        // is enrolled again when it shows a newer key.
         let invited = self.safely_invited();
         self.hosts
             .retain(|host, _| vetted.ours || theirs.contains_key(host) || invited.contains(host));
         let expelled = self.expelled();
         for (host, entry) in theirs {
             match self.hosts.get_mut(&host) {
-                // The later day counts, since the limit forgets the hosts that were seen longest ago.
+                // Keep the later day, since the least recently seen hosts are evicted first.
                 Some(own) if entry.day > own.day => *own = entry,
                 Some(_) => {}
-                // Even a valid invitation brings no expelled key back.
+                // Even a valid invitation does not restore an expelled key.
                 None if expelled.contains(&host) => {}
                 None if vetted.theirs || invited.contains(&host) => {
                     self.hosts.insert(host, entry);
@@ -325,7 +338,8 @@ impl Roster {
         self.limit_hosts();
     }
 
-    /// Removes the expelled hosts, cancels the invitations that they have made or used, and ends their guests.
+    /// Removes the expelled hosts, cancels the invitations that they created or used, and revokes
+    /// their guests.
     pub(crate) fn apply_expulsions(&mut self) {
         let expelled = self.expelled();
         self.hosts.retain(|host, _| !expelled.contains(host));

@@ -1,5 +1,5 @@
-//! Changes of the keys of a whole cluster, driven by one agent. Each step reaches all members before the next one begins, so
-//! that no host loses contact.
+//! Cluster-wide key changes, coordinated by one agent. Each step reaches all members before the
+//! next one begins, so that no host loses contact.
 //!
 //! | change | steps |
 //! |---|---|
@@ -27,11 +27,13 @@ use crate::{
     trust::Trust,
 };
 
-/// Pause before an expulsion retires a key. The proxies of all hosts get the new one meanwhile, and old datagrams arrive.
+/// Delay before an expulsion retires a key, so that all proxies get the new key and datagrams in
+/// flight arrive.
 const SETTLE_TIME: Duration = Duration::from_secs(1);
 /// Time that a change waits for gossip to declare a silent member dead. In a small cluster that takes about 4 s.
 const VERDICT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Maximum number of times that the keys are distributed for one change. Without others, it takes four.
+/// Maximum number of distribution rounds for one change. Without concurrent changes, four are
+/// enough.
 const ROUNDS_MAX: usize = 16;
 
 /// A change of the keys.
@@ -48,7 +50,8 @@ pub enum KeyChange {
 }
 
 impl KeyChange {
-    /// Returns the keys that follow once all hosts have those of `trust`; `None` if the change is complete.
+    /// Returns the next key document to distribute once all hosts have the one in `trust`; `None`
+    /// if the change is complete.
     fn next(self, trust: &Trust) -> Result<Option<KeyDocument>, ChangeError> {
         let document = &trust.document;
         let protection = document.protection;
@@ -73,39 +76,39 @@ impl KeyChange {
     }
 }
 
-/// Reason why a host does not follow a change.
+/// Reason why a host cannot take part in a key change.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum KeyProblem {
-    /// It has failed or left, and may return.
+    /// The host has failed or left, and may return.
     Away,
-    /// It is away during an expulsion, and no member knows its key.
+    /// The host is offline during an expulsion, and no member knows its host key.
     LockedOut,
-    /// It does not answer.
+    /// The host does not respond.
     Silent(String),
-    /// It has no common key.
+    /// The host shares no gossip key with this one.
     NoKey,
-    /// Its operator manages its keys.
+    /// The host's keys are operator-managed, and need a manual change.
     Own(OwnKeysProblem),
-    /// It would forget the new keys.
+    /// The host cannot save the new keys, and would lose them on restart.
     NotStored,
-    /// The agent that drives the change would forget the new keys.
+    /// The coordinating agent cannot save the new keys, and would lose them on restart.
     NotStoredHere,
-    /// It is an agent of an older version.
+    /// The host runs an older version without key rotation.
     Older,
-    /// It is a Go Sidecar or another program.
+    /// The member is a Go Sidecar or another memberlist application.
     Foreign(Kind),
 }
 
-/// What the operator of a host with its own keys has to change there.
+/// The manual change that a host with operator-managed keys still needs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum OwnKeysProblem {
-    /// It lacks the next key.
+    /// The host lacks the next key.
     LacksNext,
-    /// It encrypts with an old key.
+    /// The host encrypts with an old key.
     EncryptsWithOld,
-    /// It sends plain text.
+    /// The host sends plain text.
     SendsPlainText,
-    /// It does not send plain text, or rejects it.
+    /// The host still encrypts, or rejects plain text.
     IsPrivate,
 }
 
@@ -163,7 +166,7 @@ impl fmt::Display for KeyProblem {
 }
 
 impl KeyProblem {
-    /// Whether the change stops before its next step.
+    /// Whether this problem keeps `change` from taking its next step.
     fn blocks(&self, change: KeyChange) -> bool {
         let loses_contact_now = !matches!(
             self,
@@ -179,7 +182,7 @@ impl KeyProblem {
     }
 }
 
-/// Hosts that do not follow a change, by name.
+/// The hosts that cannot take part in a key change, by name.
 pub type KeyProblems = BTreeMap<String, KeyProblem>;
 
 /// Result of a change.
@@ -189,14 +192,14 @@ pub struct ChangeReport {
     pub is_done: bool,
     /// Hosts that have the keys, including this one.
     pub confirmed: BTreeSet<String>,
-    /// Hosts that do not follow it.
+    /// Hosts that could not take part in the change.
     pub problems: KeyProblems,
 }
 
 /// Error of a change. Nothing has changed.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum ChangeError {
-    /// A host that may lose contact is neither a member nor away.
+    /// A name given to `--without` is neither a member nor an offline host.
     #[error("--without {name:?} is not a known host; did you mean {nearest}?")]
     UnknownHost {
         /// The name as given.
@@ -232,8 +235,8 @@ pub fn new_key() -> Result<Key, ChangeError> {
     crate::random_key().map_err(|_| ChangeError::NoRandomness)
 }
 
-/// Carries out a change, and continues one that was interrupted. Hosts in `without` may lose contact. An expulsion asks them only
-/// in its last round, so that they do not delay it.
+/// Carries out a key change, or resumes an interrupted one. Hosts in `without` may lose contact. An
+/// expulsion contacts them only in its last round, so that they do not delay it.
 ///
 /// # Errors
 /// If the change is not possible in the current state, or `without` names an unknown host.
@@ -262,7 +265,8 @@ pub async fn change(
         }
         let next = change.next(&trust)?;
         report.is_done = next.is_none();
-        // A rotation that ends with the key it began with has lost its new key to a concurrent change.
+        // If the primary key is unchanged at the end, a concurrent change has overwritten the
+        // rotation.
         if report.is_done && change == KeyChange::Rotate && document.primary() == previous.primary()
         {
             return Err(ChangeError::Overtaken);
@@ -276,7 +280,7 @@ pub async fn change(
     Err(ChangeError::Overtaken)
 }
 
-/// One call of [`change`].
+/// The parameters of one call to [`change`].
 struct ChangeRun<'a> {
     store: &'a Arc<KeyStore>,
     change: KeyChange,
@@ -284,14 +288,15 @@ struct ChangeRun<'a> {
 }
 
 impl ChangeRun<'_> {
-    /// Refuses a name in `without` that no host has: its operator would believe that the meant host is locked out.
+    /// Rejects unknown names in `without`. After a typo, the operator would wrongly believe that
+    /// the intended host is locked out.
     async fn check_names(&self) -> Result<(), ChangeError> {
         if self.without.is_empty() || self.change == KeyChange::Expel {
             return Ok(());
         }
-        // Other members may miss a host that this one has never seen.
+        // Other members may know of an offline host that this one has never seen.
         let report = self.distribute(&self.store.document()).await;
-        // Of equally near names, that of a host with a problem is the one meant.
+        // List hosts with problems first, so that they win among equally similar names.
         let mut known = Vec::from_iter(report.problems.into_keys());
         known.extend(report.confirmed);
         let Some(name) = self.without.iter().find(|name| !known.contains(name)) else {
@@ -327,13 +332,14 @@ impl ChangeRun<'_> {
         Ok(())
     }
 
-    /// Replaces the keys, unless they have changed in the meantime: all hosts must have the ones before.
+    /// Replaces the document `before` with `new`. Does nothing if the keys have changed meanwhile,
+    /// because all hosts must have the previous step first.
     async fn replace(&self, before: KeyDocument, new: KeyDocument) {
         let retires_keys = new.keys().count() < before.keys().count();
         if retires_keys && self.change == KeyChange::Expel {
             tokio::time::sleep(SETTLE_TIME).await;
         }
-        // The next round sees whether another change was faster.
+        // The next round detects whether a concurrent change won.
         let replace = move |trust: &mut Trust| {
             if trust.document == before {
                 trust.document = new;
@@ -342,7 +348,8 @@ impl ChangeRun<'_> {
         self.store.update_async(replace).await;
     }
 
-    /// Whether a host stops the change. `without` cannot excuse this host, if it would forget the keys.
+    /// Whether any host blocks the change. If this host cannot save the keys, it blocks the change
+    /// even if it is in `without`.
     fn has_blocker(&self, problems: &KeyProblems) -> bool {
         problems.iter().any(|(name, problem)| {
             *problem == KeyProblem::NotStoredHere
@@ -350,8 +357,9 @@ impl ChangeRun<'_> {
         })
     }
 
-    /// Waits until the change is no longer stopped, because its silent members are dead. Returns whether that has happened.
-    /// A host that is cut off stays a member for some seconds, and the result of a change must not depend on those.
+    /// Waits for gossip to declare the unresponsive members dead, if that would unblock the change.
+    /// Returns whether the change is unblocked. An unreachable host stays a member for a few
+    /// seconds, and the result must not depend on that timing.
     async fn await_deaths(&self, problems: &KeyProblems) -> bool {
         let goes_on_with = |members: &[Member]| {
             let mut problems = problems.clone();
@@ -374,7 +382,7 @@ impl ChangeRun<'_> {
         )
     }
 
-    /// Gives the keys to all members, and compares their answers with `document`.
+    /// Sends the keys to all members, and compares their responses with `document`.
     async fn distribute(&self, document: &KeyDocument) -> ChangeReport {
         let store = self.store;
         let mut members = store.peers();
@@ -402,7 +410,8 @@ impl ChangeRun<'_> {
         let saving = store.clone();
         let survives_restart = blocking(move || saving.survives_restart()).await;
         let own = store.own().name.clone();
-        // A host that another member misses is not away if it is a member here, or has fetched the key.
+        // A host that another member reports as offline does not count as such if it is a member
+        // here, or has fetched the key.
         for name in away
             .difference(&(&present | &supplied))
             .filter(|name| **name != own)
@@ -416,7 +425,8 @@ impl ChangeRun<'_> {
         report
     }
 
-    /// Returns the problem of a member that has answered, and adds the hosts that it misses to `away`.
+    /// Returns the problem, if any, of a member that responded. Adds the hosts that it reports as
+    /// offline to `away`.
     fn problem_of_outcome(
         &self,
         outcome: Outcome,
@@ -435,7 +445,7 @@ impl ChangeRun<'_> {
             _ if !own.has_next => OwnKeysProblem::LacksNext,
             KeyChange::Open if is_private => OwnKeysProblem::IsPrivate,
             KeyChange::Open => return None,
-            // The next key may be the first one already.
+            // The host may already use the next key as its primary key.
             _ if document.has_next() => return None,
             _ if !own.encrypts_with_key => OwnKeysProblem::EncryptsWithOld,
             KeyChange::Finish if !own.verify_outgoing => OwnKeysProblem::SendsPlainText,

@@ -1,4 +1,5 @@
-//! The join token: one word with all that a host needs to join a private cluster. It contains the gossip key, or an invitation.
+//! The join token: a single shell word with everything that a host needs to join a private cluster.
+//! It contains the gossip key, or an invitation.
 //!
 //! ```text
 //! sidecar1-  base64url of:  flags  length  key  length  cluster name  seeds, separated by commas  CRC-32 of all before
@@ -26,11 +27,11 @@ pub const PREFIX: &str = "sidecar1-";
 const OPEN: u8 = 1;
 /// Flag for `SIDECAR_PRIVATE`. Older versions refuse a token with it, and so never send in plain text.
 const PRIVATE: u8 = 2;
-/// Kinds of lines, as flags. Older versions refuse that of a guest.
+/// Flags for the kind of join line. Older versions reject a guest's line.
 const HOST: u8 = 0;
 pub(crate) const GUEST: u8 = 4;
 const CHECKSUM_BYTES: usize = 4;
-/// Length after the prefix from which a word counts as a token. Complete ones are longer.
+/// Minimum length after the prefix for a word to count as a token. Complete tokens are longer.
 const CHARS_MIN: usize = 24;
 /// Maximum number of lines of a wrapped token.
 const PIECES_MAX: usize = 64;
@@ -73,12 +74,12 @@ impl fmt::Debug for Secret {
     }
 }
 
-/// An invitation, as the invited host has it.
+/// An invitation, as the invited host reads it from its join line.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Invited {
     /// The secret that admits the host.
     pub secret: Secret,
-    /// Key of the only host that may learn the secret.
+    /// Fingerprint of the inviter, the only host that may learn the secret.
     pub inviter: Fingerprint,
 }
 
@@ -110,7 +111,7 @@ pub enum TokenError {
     OfHost,
 }
 
-/// Returns whether a text has a token in it, even a damaged one.
+/// Returns whether `text` contains a token, even a damaged one.
 pub fn is_in(text: &str) -> bool {
     let is_part = |byte: &u8| byte.is_ascii_alphanumeric() || b"-_".contains(byte);
     let mut rests = text.split(PREFIX).skip(1);
@@ -121,14 +122,15 @@ pub fn is_in(text: &str) -> bool {
     })
 }
 
-/// Returns the token in a pasted text. A mail may have wrapped or quoted it, so only its checksum shows where it ends.
+/// Extracts the token from pasted text. An email client may have wrapped or quoted it, so only the
+/// checksum shows where it ends.
 ///
 /// # Errors
 /// If the text has no token, or not a complete one.
 pub fn find(text: &str) -> Result<Zeroizing<String>, TokenError> {
     let (_, rest) = text.split_once(PREFIX).ok_or(TokenError::Prefix)?;
     let pieces = rest.split(|char: char| !char.is_ascii_alphanumeric() && !"-_".contains(char));
-    // A string that grows would leave copies behind.
+    // Allocate once: reallocation would leave copies of the secret in memory.
     let mut token = Zeroizing::new(String::with_capacity(text.len()));
     token.push_str(PREFIX);
     for piece in pieces.filter(|piece| !piece.is_empty()).take(PIECES_MAX) {
@@ -141,7 +143,7 @@ pub fn find(text: &str) -> Result<Zeroizing<String>, TokenError> {
 }
 
 impl JoinToken {
-    /// Returns its invitation, if it is one.
+    /// Returns the invitation, if this token is one.
     pub fn invited(&self) -> Option<Invited> {
         let (secret, inviter) = self.key.secret_bytes().split_first_chunk()?;
         let invited = Invited {
@@ -161,7 +163,7 @@ impl JoinToken {
         let flags = kind | flag(self.is_open, OPEN) | flag(self.is_private, PRIVATE);
         let mut bytes = Zeroizing::new(vec![flags]);
         for part in [self.key.secret_bytes(), self.cluster_name.as_bytes()] {
-            // Neither a key nor the name of a cluster is longer.
+            // Keys and cluster names never exceed 255 bytes.
             bytes.push(u8::try_from(part.len()).unwrap_or(u8::MAX));
             bytes.extend_from_slice(part);
         }
@@ -226,7 +228,7 @@ impl JoinToken {
     }
 }
 
-/// Returns the part after its length, and the rest.
+/// Splits off a length-prefixed field. Returns the field and the remaining bytes.
 fn read_part(bytes: &[u8]) -> Option<(&[u8], &[u8])> {
     let (length, rest) = bytes.split_first()?;
     rest.split_at_checked(usize::from(*length))

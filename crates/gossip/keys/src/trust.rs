@@ -1,10 +1,12 @@
-//! The rules by which hosts give each other the gossip keys. Pure.
+//! The rules for which hosts may get the gossip keys. No I/O.
 //!
-//! An expulsion *compromises* the gossip keys that the expelled host may have. A host is trusted unless it was expelled, if it shows
+//! An expulsion *compromises* the gossip keys that the expelled host may have. A host that was not
+//! expelled is trusted if it shows
 //!
 //! - a pass for a valid key that is not compromised, as a host with the current join line does; or
-//! - a pass for a compromised key, and is in the roster: it is in the middle of the change, or was away. A rotation that an operator
-//!   has finished since then ends this right, as it does for every old key.
+//! - a pass for a compromised key, and is in the roster: it is in the middle of the change, or was
+//!   offline. Once an operator has finished a later rotation, that key stops working, like every
+//!   old key.
 //!
 //! Keys and expulsions always travel together, so a key that was made after an expulsion reaches only hosts that know of it.
 
@@ -20,10 +22,11 @@ use crate::{
     roster::{Act, Expulsion, Guest, Id, InvitationState, Roster},
 };
 
-/// Time in which an invitation admits the same host again. Later, that would undo the retirement of a key.
+/// How long an invitation admits the same host again. Without this limit, the host could bypass the
+/// retirement of a key.
 const REPEAT_WITHIN: Duration = Duration::from_secs(120);
 
-/// All that the agents of a cluster share about access to it.
+/// The access-control state that all agents of a cluster share.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trust {
     /// The gossip keys.
@@ -35,11 +38,11 @@ pub struct Trust {
 /// The other side of a connection.
 #[derive(Debug, Clone)]
 pub struct Peer {
-    /// The key that it has proved.
+    /// Fingerprint of the key that the peer authenticated with.
     pub fingerprint: Fingerprint,
     /// The name that it claims.
     pub name: String,
-    /// Its passes: those for its valid keys first, in their order.
+    /// The peer's passes, starting with those for its valid keys, in keyring order.
     pub passes: Vec<Pass>,
 }
 
@@ -47,45 +50,46 @@ pub struct Peer {
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Refusal {
-    /// It was expelled by this command.
+    /// The host was expelled by this command.
     #[error("{} expelled this host at {}", .0.host, to_seconds(.0.at))]
     Expelled(Act),
-    /// It has no key that admits it.
+    /// The host has no gossip key that admits it.
     #[error("the hosts have no common gossip key")]
     NoKey,
-    /// Its settings name another cluster.
+    /// The host is configured for another cluster.
     #[error("the hosts differ in SIDECAR_CLUSTER_NAME or SIDECAR_GOSSIP_LABEL")]
     OtherCluster,
-    /// Its invitation has admitted other hosts, with these names.
+    /// The invitation was used up by the named hosts.
     #[error("the invitation is used up: it has admitted {}", sys::text::at_most(.0, 4))]
     UsedUp(Vec<String>),
-    /// Its invitation has ended at this time.
+    /// The invitation expired at this time.
     #[error("the invitation expired at {}", to_seconds(*.0))]
     Expired(Timestamp),
-    /// Its invitation is older than an expulsion.
+    /// The invitation was cancelled by a later expulsion.
     #[error("the invitation was cancelled when a host was expelled")]
     Cancelled,
-    /// The inviter has forgotten its invitation.
+    /// The inviter no longer knows the invitation.
     #[error("the invitation expired or was used up some time ago")]
     Forgotten,
-    /// The live member at this address has its name. Only a [candidate](crate::join::trial_join) is told that.
+    /// The live member at this address has the same name. Only sent to a
+    /// [candidate](crate::join::trial_join).
     #[error("the member at {0} has the same name as this host")]
     NameTaken(SocketAddr),
-    /// The other host is a candidate itself. Only a candidate is told that.
+    /// The server is itself joining another cluster. Only sent to a candidate.
     #[error("that host is joining another cluster at this moment")]
     Moving,
-    /// It is a guest, and this command has expelled it or its inviter.
+    /// The guest or its inviter was expelled by this command.
     #[error("{} revoked the invitation in SIDECAR_JOIN at {}", .0.host, to_seconds(.0.at))]
     GuestExpelled(Act),
-    /// The other host knows no guest with its key.
+    /// The server knows no guest with the client's key.
     #[error("it does not know the invitation in SIDECAR_JOIN")]
     UnknownGuest,
-    /// The other host takes no guest now.
+    /// The server currently accepts no guests.
     #[error("it is starting, was expelled, or has no room for another guest")]
     NotServing,
 }
 
-/// Formats a time without the fraction of its second.
+/// Truncates a timestamp to whole seconds.
 pub fn to_seconds(time: Timestamp) -> Timestamp {
     Timestamp::from_unix_nanos(time.as_unix_nanos() / 1_000_000_000 * 1_000_000_000)
 }
@@ -95,7 +99,7 @@ fn id_of(key: &Key) -> Id {
 }
 
 impl Peer {
-    /// Whether it has this gossip key.
+    /// Whether the peer has shown a pass for this gossip key.
     pub(crate) fn has(&self, key: &Key) -> bool {
         has_pass(
             self.fingerprint,
@@ -112,7 +116,8 @@ pub(crate) fn passes<'a>(host: Fingerprint, keys: impl Iterator<Item = &'a Key>)
 }
 
 impl Trust {
-    /// Returns the passes of a host with these keys. Those for retired keys convince a peer that was away.
+    /// Returns the passes of `host` for all known keys. Passes for retired keys authenticate it to
+    /// a peer that was offline.
     pub(crate) fn passes(&self, host: Fingerprint) -> Vec<Pass> {
         passes(host, self.document.keys().chain(self.document.retired()))
     }
@@ -167,8 +172,9 @@ impl Trust {
         Ok(())
     }
 
-    /// Spends an invitation of the host `own` on a peer, and gives it the passes of a member. A peer that has lost the answer,
-    /// or has asked as a candidate, may ask again for a short time.
+    /// Redeems an invitation created by the host `own` for a peer, and gives the peer a member's
+    /// passes. For a short time the peer may ask again, in case it lost the response or first asked
+    /// as a candidate.
     pub(crate) fn admit(
         &mut self,
         own: Fingerprint,
@@ -205,7 +211,8 @@ impl Trust {
         Ok(())
     }
 
-    /// Takes what an invitation has granted, unless it is the inviter that has missed a change. Returns whether it did.
+    /// Adopts the keys and roster received for an invitation, unless they are outdated because the
+    /// inviter has missed a change. Returns whether they were adopted.
     pub(crate) fn accept(&mut self, granted: Self) -> bool {
         let is_new = !self.document.knows(granted.document.primary());
         if is_new {
@@ -214,7 +221,7 @@ impl Trust {
         is_new
     }
 
-    /// Takes over the news of a peer, if it is trusted.
+    /// Merges a peer's keys and roster into ours, if the peer is trusted.
     pub(crate) fn learn(
         &mut self,
         peer: &Peer,
@@ -231,7 +238,8 @@ impl Trust {
         self.mark_compromised(&theirs);
         theirs.mark_compromised(self);
         self.roster.merge(theirs.roster);
-        // After a split, a key that was made without the expelled host is better than a later one that it has.
+        // After a partition, prefer a key that the expelled host lacks over a newer one that it
+        // has.
         let is_clean = |document: &KeyDocument| !self.is_compromised(document.primary());
         let is_better = match (is_clean(&theirs.document), is_clean(&self.document)) {
             (true, false) => true,
@@ -243,8 +251,9 @@ impl Trust {
         }
     }
 
-    /// Marks as compromised the keys of a host that has missed an expulsion: it may have given them to the expelled one. Keys that are in use
-    /// here are the exception, as a new host gets them by its join line before any news.
+    /// Marks the keys of `other` as compromised if it has missed an expulsion, since it may have
+    /// given them to the expelled host. Keys that are also valid here are exempt: a new host gets
+    /// them from its join line before it learns of any expulsion.
     fn mark_compromised(&mut self, other: &Self) {
         let is_ours = |key: &&Key| self.document.keys().any(|own| own == *key);
         let foreign = other.document.keys().filter(|key| !is_ours(key));
@@ -277,23 +286,24 @@ impl Trust {
         self.roster.apply_expulsions();
     }
 
-    /// Records the command that has expelled this host, of which a member has told it.
+    /// Records this host's own expulsion, as reported by a member.
     pub(crate) fn note_own_expulsion(&mut self, own: Fingerprint, name: &str, made: Act) {
         let expulsion = Expulsion {
             made,
             host: name.to_owned(),
             fingerprints: [own].into(),
-            // This host changes no key any more.
+            // Left empty, because this host no longer rotates keys.
             compromised: BTreeSet::new(),
         };
         self.roster.expulsions.insert(own, expulsion);
-        // Also its earlier pairs, which would count as new hosts of that name.
+        // Also remove this host's earlier key pairs, which would look like new hosts with its name.
         self.roster.hosts.retain(|_, host| host.name != name);
         self.roster.apply_expulsions();
     }
 
-    /// Returns the keys that follow once all hosts have these, on the way to keys that no expelled host has; `None` at its end.
-    /// `new_key` is the candidate for the next key.
+    /// Returns the next step towards keys that no expelled host has, to be distributed once all
+    /// hosts have the current keys; `None` when done. `new_key` is used if the step needs a new
+    /// key.
     pub(crate) fn next_without_expelled(&self, new_key: Key) -> Option<KeyDocument> {
         let document = &self.document;
         if !self.is_compromised(document.primary()) {
@@ -306,7 +316,7 @@ impl Trust {
         {
             return Some(document.with_next_in_use());
         }
-        // If gossip accepts no more keys, the old ones make room.
+        // If the keyring is full, retire the old keys first.
         let with_room = || document.without_old_keys().with_next(new_key.clone());
         document.with_next(new_key.clone()).or_else(with_room)
     }

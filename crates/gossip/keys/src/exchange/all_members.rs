@@ -1,4 +1,4 @@
-//! A round of exchanges with members, each in the way that its version has.
+//! Runs exchanges with many members, using the protocol that each member's version supports.
 
 use std::sync::Arc;
 
@@ -16,7 +16,7 @@ use crate::{
 const CONCURRENT_MAX: usize = 32;
 
 impl KeyStore {
-    /// Exchanges news with these members. Those that fail are contacted again later.
+    /// Exchanges keys and rosters with `members`. Failed exchanges are retried later.
     pub(crate) async fn exchange_with_all(
         self: &Arc<Self>,
         members: Vec<Member>,

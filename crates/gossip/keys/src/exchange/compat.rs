@@ -1,8 +1,9 @@
-//! The exchange of keys with agents of versions 0.2.0 and 0.3.0, which have no host key: a question and an answer in gossip,
-//! each with a document, encrypted with a common key.
+//! The legacy key exchange with agents of versions 0.2.0 and 0.3.0, which have no host key: a query
+//! and a response over gossip. Each carries a key document and is encrypted with a shared gossip
+//! key.
 //!
-//! It cannot tell hosts apart. So an agent takes part only while such a member exists, and never while an expelled host has a
-//! valid key.
+//! This protocol cannot authenticate individual hosts. So an agent responds only while such a
+//! member exists, and never while an expelled host has a valid key.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -23,7 +24,7 @@ use crate::{
 
 #[derive(Serialize, Deserialize)]
 struct KeyQuestion {
-    /// Serialised document.
+    /// The sender's serialised key document.
     gossip_keys: String,
 }
 
@@ -33,7 +34,7 @@ impl peer_query::Question for KeyQuestion {
     type Answer = KeyAnswer;
 
     fn decode(content: &[u8]) -> Option<Self> {
-        // Other messages are binary.
+        // Key queries are JSON; all other messages are binary.
         if !content.starts_with(b"{") {
             return None;
         }
@@ -43,20 +44,21 @@ impl peer_query::Question for KeyQuestion {
 
 #[derive(Serialize, Deserialize)]
 struct KeyAnswer {
-    /// Its serialised document, after adopting a newer one; `None` if its operator manages its keys.
+    /// The responder's serialised key document, after adopting the sender's if that is newer;
+    /// `None` if the responder's keys are operator-managed.
     gossip_keys: Option<String>,
-    /// The use of its keys, if its operator manages them.
+    /// State of the responder's keys, if they are operator-managed.
     own_keys: Option<OwnKeys>,
     survives_restart: bool,
     absent: BTreeSet<String>,
 }
 
-/// Whether a member can exchange keys only in this way, if at all.
+/// Whether a member has no host key, and so supports at most the legacy exchange.
 pub(crate) fn lacks_host_key(member: &Member) -> bool {
     member_meta::host_key(&member.meta).is_none()
 }
 
-/// Returns the document, unless it has to be kept from an expelled host.
+/// Returns the serialised key document, or `None` while an expelled host could decrypt it.
 fn shareable(trust: &Trust) -> Option<String> {
     (!trust.has_compromised_key()).then(|| trust.document.encode().to_string())
 }
@@ -106,23 +108,24 @@ fn unsupported() -> ExchangeError {
     ExchangeError::Compat(peer_query::unsupported())
 }
 
-/// Begins to answer the questions of other agents.
+/// Starts responding to the key queries of other agents.
 pub fn serve(responder: &QueryResponder, store: Arc<KeyStore>) {
     responder.start(move |question| answer(&store, &question));
 }
 
-/// The same for an agent whose operator manages its keys.
+/// Like [`serve`], for an agent with operator-managed keys.
 pub fn serve_own_keys(responder: &QueryResponder, gossip: Handle) {
     responder.start(move |question| answer_with_own_keys(&gossip.keys(), &question));
 }
 
-/// Blocks.
+/// Responds to a key query. Blocks.
 fn answer(store: &KeyStore, question: &KeyQuestion) -> Option<KeyAnswer> {
     let theirs = KeyDocument::decode(&question.gossip_keys)?;
     if !store.gossip()?.members().iter().any(lacks_host_key) {
         return None;
     }
-    // Adopt first: the driver of a change takes the answer as confirmation that this host has its document.
+    // Adopt before responding: the agent that coordinates a change takes the response as
+    // confirmation that this host has its key document.
     store.update(|trust| adopt(trust, theirs));
     Some(KeyAnswer {
         survives_restart: store.survives_restart(),

@@ -1,4 +1,4 @@
-//! The exchange of keys and rosters in a connection. Both sides have all news afterwards.
+//! The exchange of keys and rosters over a peer connection. Both sides are up to date afterwards.
 //!
 //! ```text
 //! client                      server
@@ -8,7 +8,8 @@
 //!   merges, saves   ◀──       keys, roster, state of its disk
 //! ```
 //!
-//! Each side judges the other again with the very state that it sends, since an expulsion may arrive during the connection.
+//! Each side authorises the other again against the exact state that it sends, since an expulsion
+//! may arrive during the connection.
 
 mod all_members;
 pub mod compat;
@@ -39,48 +40,50 @@ use crate::{
     trust::{Peer, Refusal, Trust, passes},
 };
 
-/// Time for a connection and its handshake. Linux repeats a lost connection request after 1 s and after 3 s.
+/// Timeout for connecting, including the TLS handshake. Linux retransmits a lost SYN after 1 s and
+/// after 3 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time for a whole exchange. Before it answers, an agent saves the keys, and its disk may be busy.
+/// Timeout for a whole exchange. An agent saves the keys before it responds, and its disk may be
+/// busy.
 pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for a connection back to a candidate. It covers one lost connection request.
+/// Timeout for connecting back to a candidate. Allows for one lost SYN.
 const CONNECT_BACK_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Keys and roster in a message.
+/// Wire form of the key document and the roster.
 #[derive(Serialize, Deserialize)]
 struct Share {
     document: String,
     roster: Roster,
 }
 
-/// Last message of the server.
+/// The server's final message in an exchange.
 #[derive(Serialize, Deserialize)]
 struct Answer {
     share: Share,
     holding: Holding,
 }
 
-/// State of an agent that has the keys.
+/// Status that an agent reports along with its keys.
 #[derive(Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Holding {
-    /// Whether it has them after a restart.
+    /// Whether the agent would still have the keys after a restart.
     pub(crate) survives_restart: bool,
-    /// Names of members that it misses, see [`KeyStore::absent`].
+    /// Names of the members that the agent considers offline; see [`KeyStore::absent`].
     pub(crate) absent: BTreeSet<String>,
-    /// Names of the followers that have fetched its key, see [`KeyStore::supplied`].
+    /// Names of the followers that have fetched the current key; see [`KeyStore::supplied`].
     #[serde(default)]
     pub(crate) supplied: BTreeSet<String>,
-    /// For a candidate: the error of a connection to its address.
+    /// For a candidate: why the server could not connect back to the candidate's address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) cannot_connect: Option<String>,
 }
 
-/// Use of the keys that an operator manages, compared with those of the client.
+/// How a host's operator-managed keys compare with the client's keys.
 #[derive(Debug, Serialize, Deserialize)]
 pub(crate) struct OwnKeys {
-    /// Whether the next key is valid, if there is one.
+    /// Whether the host accepts the client's next key. True if there is none.
     pub(crate) has_next: bool,
-    /// Whether the key that encrypts is the same.
+    /// Whether the host has the same primary key as the client.
     pub(crate) encrypts_with_key: bool,
     /// Whether plain text is rejected.
     pub(crate) verify_incoming: bool,
@@ -89,7 +92,8 @@ pub(crate) struct OwnKeys {
 }
 
 impl OwnKeys {
-    /// Describes a host for the client with this `document`. `has_key` tells whether the host accepts a key.
+    /// Compares a host's keys with the client's `document`. `has_key` tells whether the host
+    /// accepts a key.
     fn new(
         document: &KeyDocument,
         has_key: &dyn Fn(&Key) -> bool,
@@ -108,9 +112,9 @@ impl OwnKeys {
 /// Result of an exchange.
 #[derive(Debug)]
 pub(crate) enum Outcome {
-    /// The other agent has the keys of this one, or newer ones, which this one has now.
+    /// The peer has this agent's keys, or had newer ones, which this agent has adopted.
     Shared(Holding),
-    /// Its operator manages its keys.
+    /// The peer's keys are operator-managed.
     OwnKeys(OwnKeys),
 }
 
@@ -127,7 +131,7 @@ pub(crate) enum ExchangeError {
     OtherHost,
     #[error(transparent)]
     Failed(#[from] io::Error),
-    /// Of an agent without a host key.
+    /// The legacy exchange with an agent without a host key failed.
     #[error(transparent)]
     Compat(JoinError),
 }
@@ -135,23 +139,25 @@ pub(crate) enum ExchangeError {
 /// The host that a client expects at an address.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum ExpectedHost<'a> {
-    /// The one with this name. Another cluster with the same key may have got its address.
+    /// The host with this name. Its address may since have passed to a host of another cluster with
+    /// the same key.
     Named(&'a str),
     /// Any host, as for a seed.
     Any,
 }
 
-/// Extent of the rosters in an exchange.
+/// How much of the roster an exchange transfers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Extent {
-    /// The hosts travel only with the news of an expulsion.
+    /// The host list is sent only if the two sides know different expulsions.
     News,
-    /// The server sends its hosts in any case.
+    /// The server always sends its host list.
     Census,
 }
 
 impl Share {
-    /// Returns the share for a peer whose greeting had the digest `expulsions`, if it is trusted.
+    /// Builds the message for a peer, if the peer is trusted. `expulsions` is the digest from the
+    /// peer's greeting; if it matches ours, the host list is omitted.
     fn of(trust: &Trust, peer: &Peer, expulsions: Option<Id>) -> Result<Self, Refusal> {
         trust.judge(peer)?;
         let roster = match expulsions == Some(trust.roster.expulsions_digest()) {
@@ -178,7 +184,7 @@ async fn within<T, E: From<io::Error>>(
     timeout(time, work).await.map_err(late)?
 }
 
-/// The client's last step: sends its share, if it has one, and returns that of the server.
+/// The client's last step: sends its keys and roster, if any, and returns the server's.
 async fn trade(
     connection: &mut PeerConnection,
     share: Option<Share>,
@@ -190,7 +196,7 @@ async fn trade(
 }
 
 impl KeyStore {
-    /// Exchanges news with the agent at an address, which need not be a member.
+    /// Exchanges keys and rosters with the agent at `address`, which need not be a member.
     pub(crate) async fn exchange(
         self: &Arc<Self>,
         address: SocketAddr,
@@ -219,9 +225,10 @@ impl KeyStore {
         peer: Peer,
     ) -> Result<Outcome, ExchangeError> {
         let untrusted = ExchangeError::Untrusted;
-        // Before its refusal counts: a stranger must not make this host believe that it was expelled.
+        // Authorise the peer before believing its rejection: an untrusted host must not convince
+        // this one that it was expelled.
         self.trust().judge(&peer).map_err(untrusted)?;
-        // An expulsion is final. A host that still accepts this one has only missed it.
+        // An expulsion is final. A host that still accepts this one has just not heard of it yet.
         if let Some(Refusal::Expelled(command)) = theirs.refusal.clone() {
             let own = self.own().clone();
             self.update_async(move |trust| {
@@ -312,12 +319,13 @@ impl KeyStore {
         let peer = received.map_err(io::Error::other)?;
         if let Some(share) = connection.receive::<Option<Share>>().await? {
             let (news, peer) = (share.decode()?, peer.clone());
-            // A refusal is repeated below.
+            // A rejection is detected again below, and sent to the client there.
             let _ = self
                 .update_async(move |trust| trust.learn(&peer, news, now()))
                 .await;
         }
-        // After the merge: the driver of a change takes the answer as confirmation that this host has its keys.
+        // Respond only after the merge: the agent that coordinates a change takes the response as
+        // confirmation that this host has its keys.
         let store = self.clone();
         let holding = Holding {
             survives_restart: blocking(move || store.survives_restart()).await,
@@ -341,7 +349,7 @@ impl KeyStore {
         Ok(())
     }
 
-    /// Tests the address of a candidate, which only this side can do.
+    /// Checks that a candidate's address is reachable, which the candidate cannot test itself.
     async fn connect_back(&self, candidate: Option<SocketAddr>) -> io::Result<()> {
         if let Some((gossip, address)) = self.gossip().zip(candidate) {
             within(CONNECT_BACK_TIMEOUT, gossip.connect(address)).await?;
@@ -370,7 +378,8 @@ impl KeyStore {
         let (own, invitation) = (self.own().fingerprint, greeting.invitation.clone());
         self.update_async(move |trust| {
             if let Some(twin) = twin {
-                // On a copy: a stranger learns no member's address, and a candidate keeps its invitation.
+                // Authorise on a copy, so that an untrusted host learns no member's address and a
+                // candidate does not use up its invitation.
                 enrol(&mut trust.clone(), own, invitation.as_ref(), &mut peer)?;
                 return Err(Refusal::NameTaken(twin.addr));
             }
@@ -401,26 +410,26 @@ fn enrol(
     }
 }
 
-/// Compares the keys of a peer with `document`, by its passes.
+/// Compares a peer's keys with `document`, using the passes that the peer sent.
 fn compare(document: &KeyDocument, mut peer: Peer, switches: Verification) -> OwnKeys {
     let all = peer.clone();
-    // The first pass is that for the key which encrypts.
+    // The first pass belongs to the peer's primary key.
     peer.passes.truncate(1);
     let encrypts_with_key = peer.has(document.primary());
     OwnKeys::new(document, &|key| all.has(key), encrypts_with_key, switches)
 }
 
-/// The keys with which an agent answers connections.
+/// Serves incoming peer connections, with either source of keys.
 #[derive(Debug, Clone)]
 pub enum KeyServer {
-    /// Those that the agents manage, with the receiver of guests.
+    /// Agent-managed keys, and the channel that receives guest connections.
     Store(Arc<KeyStore>, mpsc::Sender<IncomingGuest>),
-    /// Those of its operator, which gossip has.
+    /// Operator-managed keys, which are read from the gossip handle.
     OwnKeys(OwnHost, Handle),
 }
 
 impl KeyServer {
-    /// Answers connections until gossip ends.
+    /// Serves connections until gossip shuts down.
     pub async fn serve(self, mut streams_rx: mpsc::Receiver<AppConnection>) {
         // Gossip limits the number of connections, and each has a time limit.
         let mut tasks = JoinSet::new();

@@ -1,4 +1,5 @@
-//! The test whether a member accepts a gossip key: a ping by TCP, which every implementation of memberlist answers.
+//! Tests whether a member accepts a gossip key, using a TCP ping, which every memberlist
+//! implementation supports.
 
 use std::{net::SocketAddr, time::Duration};
 
@@ -20,12 +21,12 @@ const PING_WITHIN: Duration = Duration::from_secs(5);
 /// Maximum length of the response, an ack or an error.
 const RESPONSE_BYTES_MAX: u64 = 4096;
 
-/// The member that is asked.
+/// The member to ping.
 #[derive(Debug, Clone, Copy)]
 pub struct Receiver<'a> {
     /// Its gossip address.
     pub address: SocketAddr,
-    /// Its name; empty for any.
+    /// The member's name; empty to match any member.
     pub name: &'a str,
     /// Name of its cluster.
     pub cluster: &'a str,
@@ -33,14 +34,15 @@ pub struct Receiver<'a> {
     pub label: &'a str,
 }
 
-/// Returns whether a member accepts gossip with this key, or else in plain text; `None` if it does not respond.
+/// Returns whether a member accepts gossip encrypted with `key`, or plain text if `key` is `None`.
+/// Returns `None` if the member does not respond.
 pub async fn is_accepted(key: Option<&Key>, receiver: Receiver<'_>) -> Option<bool> {
     let mut envelope = match key {
         Some(key) => Envelope::default().only(key.clone()),
         None => Envelope::default(),
     };
     envelope.label = receiver.label.into();
-    // While a cluster is converted, its agents answer in plain text.
+    // While a cluster is switching to encryption, its agents respond in plain text.
     envelope.verify_incoming = false;
     let seq_no = rand::random();
     let ping = StreamMessage::Ping(Ping {
@@ -58,7 +60,7 @@ pub async fn is_accepted(key: Option<&Key>, receiver: Receiver<'_>) -> Option<bo
         let mut stream = stream.take(RESPONSE_BYTES_MAX);
         stream.read_to_end(&mut response).await.ok()
     };
-    // The response counts, however the connection has ended.
+    // Use whatever was received, even if the connection failed or timed out.
     let _ = timeout(PING_WITHIN, exchange).await;
     let filter = ClusterFilter {
         name: receiver.cluster.to_owned(),

@@ -1,4 +1,5 @@
-//! The way of a host into a cluster: the test of a join line before the host takes it, and the first exchange with the seeds.
+//! Joining a cluster: testing a join line before the host adopts it, and the first key exchange
+//! with the seeds.
 
 pub mod key_probe;
 pub mod seed_key_exchange;

@@ -1,4 +1,5 @@
-//! Exchanges with the seeds of a host that they would refuse: it has an invitation, or was away during a change.
+//! Fetches the keys from the seeds for a host that cannot gossip with them yet, because it has only
+//! an invitation or was offline during a key change.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -47,7 +48,7 @@ impl KeyRenewal for SeedKeys {
             };
             match self.redeem(invited, &seeds).await {
                 Ok(()) => Renewal::Renewed,
-                // For a host with keys, the absence of its inviter explains nothing.
+                // If the host already has keys, an unreachable inviter is not why it cannot join.
                 Err(Unadmitted::Unanswered(_)) if !self.is_due() => Renewal::Unchanged(reasons),
                 Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
                     Renewal::Unchanged(BTreeMap::from_iter(
@@ -59,9 +60,9 @@ impl KeyRenewal for SeedKeys {
     }
 }
 
-/// Reason why an invitation has brought no keys.
+/// Reason why an invitation could not be redeemed.
 pub(crate) enum Unadmitted {
-    /// The inviter has said why.
+    /// The inviter rejected the invitation.
     Refused(SeedError),
     /// The inviter was not asked, or not reached.
     Unanswered(SeedError),
@@ -92,7 +93,7 @@ impl SeedKeys {
                 .exchange(*seed, ExpectedHost::Any, Extent::News)
                 .await
             {
-                // An agent without a host key closes the connection.
+                // An agent without a host key closes the connection, so try the legacy exchange.
                 Err(ExchangeError::Failed(_)) => compat::exchange_at(&self.0, *seed).await,
                 outcome => outcome,
             }
@@ -121,14 +122,14 @@ impl SeedKeys {
     }
 }
 
-/// Shows an invitation to its inviter, which may be at any of these addresses.
+/// Presents an invitation to its inviter, which may be at any of the `seeds`.
 pub(crate) async fn redeem_at_any(
     store: &Arc<KeyStore>,
     invited: &Invited,
     seeds: &[SocketAddr],
 ) -> Result<Holding, Unadmitted> {
     let attempt = async |seed| (seed, store.redeem(seed, invited).await);
-    // Only the inviter's answer counts, so a silent seed causes no delay.
+    // Only the inviter's response matters, so do not wait for unresponsive seeds.
     let mut attempts = FuturesUnordered::from_iter(seeds.iter().copied().map(attempt));
     let mut unanswered = None;
     while let Some((seed, outcome)) = attempts.next().await {
@@ -158,7 +159,7 @@ pub(crate) async fn redeem_at_any(
     }))
 }
 
-/// Returns the error of a seed that has refused this host.
+/// Converts a seed's rejection of this host into a [`SeedError`].
 pub(crate) fn refused(refusal: Refusal) -> SeedError {
     let kind = match refusal {
         Refusal::OtherCluster => SeedErrorKind::OtherSettings,

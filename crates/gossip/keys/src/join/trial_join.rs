@@ -1,4 +1,5 @@
-//! The test of a join line for `sidecar join`: the host asks the line's cluster for admission while its agent goes on as before.
+//! Tests a join line for `sidecar join`: the host asks the line's cluster for admission while its
+//! agent keeps running unchanged.
 //!
 //! A candidate is a key store without a directory. It connects as the agent would after a restart with the line, and with the key
 //! pair that the agent would have. So an invitation that has admitted the candidate admits that agent again.
@@ -32,15 +33,15 @@ pub struct Candidate {
     pub cluster: StoredCluster,
 }
 
-/// The consent of a cluster.
+/// A cluster's acceptance of a candidate.
 #[derive(Debug, Default)]
 pub struct Admission {
-    /// Error of the member that has tried to connect to the candidate.
+    /// Why the member could not connect back to the candidate, if it could not.
     pub cannot_connect: Option<String>,
 }
 
 impl Candidate {
-    /// Prepares the test beside the running `gossip`. Blocks.
+    /// Prepares the test. The running `gossip` is only used to open connections. Blocks.
     ///
     /// # Errors
     /// If the system has no random numbers.
@@ -59,15 +60,16 @@ impl Candidate {
         Ok(Self { store, cluster })
     }
 
-    /// Whether the line is of a cluster that has expelled this host, with keys from before that.
+    /// Whether the join line belongs to a cluster that has expelled this host, and predates the
+    /// expulsion.
     pub fn is_expelled(&self) -> bool {
         self.store.expulsion().is_some()
     }
 
-    /// Asks the hosts at these addresses for admission. One is enough.
+    /// Asks the `seeds` for admission. Succeeds as soon as one of them accepts.
     ///
     /// # Errors
-    /// The most telling error, with the address that it is about; `None` without addresses.
+    /// The most informative error and the seed that it concerns; `None` if there are no seeds.
     pub async fn apply(
         &self,
         seeds: &[SocketAddr],
@@ -86,7 +88,7 @@ impl Candidate {
             Ok(holding) => Ok(Admission {
                 cannot_connect: holding.cannot_connect,
             }),
-            // The inviter comes first in its line.
+            // The inviter is the first seed in an invitation.
             Err(Unadmitted::Refused(error) | Unadmitted::Unanswered(error)) => {
                 Err(seeds.first().map(|seed| (*seed, error)))
             }
@@ -106,7 +108,7 @@ impl Candidate {
                 Err(error) if error.kind == SeedErrorKind::UNREACHABLE => {
                     found = found.or(Some((seed, error)));
                 }
-                // An answer says more than silence.
+                // A rejection is more informative than an unreachable seed.
                 Err(error) => found = Some((seed, error)),
             }
         }
@@ -131,7 +133,8 @@ impl Candidate {
             Err(ExchangeError::Failed(error)) if is_unreachable(&error) => {
                 Err(failure(SeedErrorKind::UNREACHABLE, error))
             }
-            // A host whose operator manages its keys does not judge others, and one without a host key closes the connection.
+            // Fall back to a ping: a host with operator-managed keys does not authorise peers, and
+            // a host without a host key closes the connection.
             Ok(Outcome::OwnKeys(_)) | Err(_) => self.ping(seed).await,
         }
     }

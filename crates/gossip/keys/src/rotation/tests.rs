@@ -35,7 +35,7 @@ struct Agent {
     directory: TempDir,
 }
 
-/// Answers questions about keys.
+/// Responds to key queries.
 #[derive(Default)]
 struct Responder(QueryResponder);
 
@@ -317,7 +317,7 @@ async fn expulsion_changes_the_key_without_the_host_and_tells_it() {
         commands::expel(&c.store, "a").await,
         Err(Exclusion::Expelled.into())
     );
-    // It is not missed as a host that is away, and a repeated command changes nothing.
+    // The expelled host does not count as offline, and repeating the command changes nothing.
     assert!(commands::expel(&b.store, "c").await.unwrap().change.is_done);
     assert_eq!(b.store.document(), document);
     b.expect(Rotate, true, &[]).await;

@@ -15,29 +15,30 @@ use crate::{random, store::state_files};
 
 /// Directory of proofs in the state directory.
 const PROOFS: &str = "key-changes";
-/// Length of a proof.
+/// Number of random bytes in a proof.
 const PROOF_BYTES: usize = 16;
-/// Maximum length of its content.
+/// Maximum length of a proof file's content.
 const CONTENT_BYTES_MAX: u64 = 64 << 10;
 
 /// Proof that a process may change the keys of the agent with this state directory. Valid once, and until it is dropped.
 pub struct Proof {
     file: PathBuf,
-    /// Text for the agent.
+    /// The token that the command presents to the agent.
     pub text: String,
 }
 
 impl Proof {
-    /// Creates a proof. The agent gets its `content` with it, which so never passes the API.
+    /// Creates a proof. The agent reads `content` from the proof file, so it never passes through
+    /// the API.
     ///
     /// # Errors
-    /// If the caller must not write to the state directory, or the system has no random numbers. `NotFound` if the agent
-    /// takes no proofs.
+    /// If the caller cannot write to the state directory, or the system has no random numbers.
+    /// `NotFound` if the agent does not accept proofs.
     pub fn create(directory: &Path, content: &[u8]) -> io::Result<Self> {
         let text = HEXLOWER.encode(&random::<PROOF_BYTES>()?);
         let proofs = directory.join(PROOFS);
-        // The agent could not create the directory of proofs in a state directory that was repaired after its start. It
-        // has to own that directory to remove the proof.
+        // If the state directory was repaired after the agent started, the proof directory is
+        // missing. Create it with the agent as its owner, so that the agent can remove the proof.
         if let Ok(keys) = fs::metadata(directory.join(state_files::KEYS_FILE))
             && create_directory(directory)
         {
@@ -47,8 +48,8 @@ impl Proof {
         let file = proofs.join(&text);
         let mut created = File::create_new(&file)?;
         let proof = Self { file, text };
-        // With a strict umask, an agent that is not root could not read the file of root. Its user
-        // could make the path lead to another file.
+        // With a strict umask, a non-root agent could not read a file owned by root. Change the
+        // owner through the descriptor, since the agent's user could redirect the path.
         fchown(&created, Some(owner), None)?;
         created.write_all(content)?;
         Ok(proof)
@@ -77,17 +78,19 @@ pub(crate) fn create_directory(state: &Path) -> bool {
         .is_ok()
 }
 
-/// Prepares the directory of proofs for an agent that starts, and removes those that killed commands have left. Blocks.
+/// Prepares the proof directory at agent startup, and removes proofs left by killed commands.
+/// Blocks.
 pub fn prepare(state: &Path) {
     create_directory(state);
     let proofs = fs::read_dir(state.join(PROOFS));
     for proof in proofs.into_iter().flatten().flatten() {
-        // Its command may just have removed it.
+        // The command that created the proof may have just removed it.
         let _ = fs::remove_file(proof.path());
     }
 }
 
-/// Waits until no other command has this lock, and keeps it until the file is dropped. Blocks.
+/// Takes the lock that serialises commands, and holds it until the returned file is dropped.
+/// Blocks.
 ///
 /// # Errors
 /// As [`Proof::create`].
@@ -97,9 +100,10 @@ pub fn lock(state: &Path) -> io::Result<File> {
     Ok(proofs)
 }
 
-/// Spends the proof with this text, and returns its content; `None` if there is no such proof. Blocks.
+/// Consumes the proof with this text, and returns its content; `None` if there is no such proof.
+/// Blocks.
 pub fn spend(state: &Path, text: &str) -> Option<Zeroizing<Vec<u8>>> {
-    // The text becomes part of a path, so it must be nothing but a proof.
+    // The text becomes part of a path, so accept only a well-formed proof.
     let bytes = HEXLOWER.decode(text.as_bytes()).ok()?;
     (bytes.len() == PROOF_BYTES).then_some(())?;
     let path = state.join(PROOFS).join(text);

@@ -1,8 +1,9 @@
 //! The key pair of this host, in the state directory. The agent makes a new one
 //!
 //! - if the file is a copy: its writer had another name and another address, as for `members.json`;
-//! - for a join line that the host has never known. So an expelled machine can be admitted again, as a new host. The earlier
-//!   pair stays until gossip keys are stored for that line: if the line admits nobody, the operator can go back.
+//! - for a join line that the host has never seen, so that an expelled machine can be admitted
+//!   again as a new host. The earlier pair is kept until gossip keys are stored for that line, so
+//!   the operator can go back if the line does not work.
 
 use std::{io, net::IpAddr};
 
@@ -27,10 +28,10 @@ const HOST_KEY: StateFile = StateFile {
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 struct HostKeyFile {
-    /// Name and address of the writer.
+    /// Name and address of the host that wrote the file.
     host: (String, IpAddr),
     pair: Pair,
-    /// The pair for a line that has brought no keys yet.
+    /// The key pair for a new join line that has not yielded gossip keys yet.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pending: Option<Pair>,
 }
@@ -39,7 +40,7 @@ struct HostKeyFile {
 struct Pair {
     /// Seed of the Ed25519 pair, in base64.
     seed: String,
-    /// The join line for which it was made.
+    /// The join line for which the pair was generated.
     line: Option<Id>,
 }
 
@@ -58,13 +59,13 @@ impl Pair {
 /// The join lines of a host, by the fingerprints of their keys.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Lines {
-    /// The one with which the stored gossip keys were written.
+    /// The join line with which the stored gossip keys were written.
     pub(crate) stored: Option<Id>,
-    /// The one in its settings, unless the stored keys know it.
+    /// The configured join line, if the stored keys do not know it.
     pub(crate) new: Option<Id>,
 }
 
-/// The parser's message is dropped: it may quote the secret.
+/// Returns a generic error in place of the parser's message, which may quote the secret.
 fn invalid() -> io::Error {
     io::Error::new(io::ErrorKind::InvalidData, "it is not a host key")
 }
@@ -76,7 +77,7 @@ fn parse(content: &[u8]) -> io::Result<HostKeyFile> {
     Ok(file)
 }
 
-/// Returns the seed of this host's pair. Blocks.
+/// Returns the seed of this host's key pair, generating the pair if needed. Blocks.
 ///
 /// # Errors
 /// If a pair has to be made, and the system has no random numbers.
@@ -115,7 +116,7 @@ pub(crate) fn load_or_make(
         pending,
     };
     if stored.as_ref() != Some(&file) {
-        // The directory reports a failure, and tries again.
+        // `StateDirectory` reports a failed write and retries it.
         directory.save(HOST_KEY, HOST_KEY.encode(&file));
     }
     file.pending.as_ref().unwrap_or(&file.pair).seed()
@@ -137,17 +138,18 @@ mod tests {
             load_or_make(&directory, name, [10, 0, 0, last].into(), lines).unwrap()
         };
         let first = start("a", 1, None, Some(1));
-        // The invitation was not used yet, it was used, the host was renamed, and then it has moved.
+        // The pair stays the same before and after the invitation is used, after a rename, and
+        // after an address change.
         assert_eq!(start("a", 1, None, Some(1)), first);
         assert_eq!(start("a", 1, Some(1), None), first);
         assert_eq!(start("b", 1, Some(1), None), first);
         assert_eq!(start("b", 2, Some(1), None), first);
-        // A line that admits nobody, and the earlier line again.
+        // Try a join line that does not work, then return to the earlier line.
         let tried = start("b", 2, Some(1), Some(2));
         assert_ne!(tried, first);
         assert_eq!(start("b", 2, Some(1), Some(2)), tried);
         assert_eq!(start("b", 2, Some(1), None), first);
-        // A line that brings keys.
+        // A join line that yields gossip keys replaces the pair.
         let second = start("b", 2, Some(1), Some(3));
         assert_ne!(second, first);
         assert_eq!(start("b", 2, Some(3), None), second);

@@ -37,7 +37,8 @@ pub fn read(directory: &Path) -> io::Result<Option<JoinToken>> {
     })
 }
 
-/// Replaces the line. A write that fails is not repeated later, so its command can say that nothing has changed. Blocks.
+/// Replaces the stored join line. A failed write is not retried later, so the command can report
+/// that nothing has changed. Blocks.
 ///
 /// # Errors
 /// If the file cannot be written.

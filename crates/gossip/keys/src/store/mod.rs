@@ -38,7 +38,7 @@ use crate::{
     trust::Trust,
 };
 
-/// Maximum number of followers that are noted for one key. Further ones count as away.
+/// Maximum number of followers recorded per key. Further ones count as offline.
 const SUPPLIED_MAX: usize = 1024;
 
 /// The keys of this agent.
@@ -54,49 +54,51 @@ pub struct KeyStore {
     saved: Mutex<Saved>,
     /// Names of the members whose last exchange has failed.
     missed: Mutex<BTreeSet<String>>,
-    /// Notified when one is added.
+    /// Notified when a member is added to `missed`.
     pub(crate) missed_exchange: Notify,
     /// Names of the followers that have fetched the keys, and the key that was in use.
     supplied: Mutex<(BTreeSet<String>, Option<Key>)>,
-    /// A key that no other host has, for gossip after an expulsion.
+    /// A key that no other host has. Gossip uses it once this host is expelled.
     lone_key: Key,
-    /// Whether this host asks another cluster for admission. Two that admitted each other would both be left without keys.
+    /// Whether this host is asking another cluster for admission. Two hosts that admitted each
+    /// other at once would both be left without keys.
     pub(crate) is_moving: AtomicBool,
     /// Present if this store only tests a line, see [`crate::join::trial_join`].
     pub(crate) candidacy: Option<Candidacy>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
-    /// Set once peers test this host.
+    /// Set once peers start testing whether this host is reachable.
     attachment_rx: OnceLock<watch::Receiver<Attachment>>,
 }
 
-/// The content of the files.
+/// The state last written to disk.
 #[derive(Debug)]
 struct Saved {
     document: Option<KeyDocument>,
     roster: Option<Roster>,
-    /// Whether they are still those from before the join line. They stay until its cluster has admitted this host.
+    /// Whether the files still belong to the previous cluster. They are kept until the new join
+    /// line's cluster has admitted this host.
     is_of_other_cluster: bool,
 }
 
-/// The running agent of a host that tests a line.
+/// The parts of the running agent that a trial join uses.
 #[derive(Debug)]
 pub(crate) struct Candidacy {
-    /// Its gossip, which only opens the connections.
+    /// The agent's gossip handle, used only to open connections.
     pub(crate) gossip: Handle,
-    /// Its advertised gossip address.
+    /// The agent's advertised gossip address.
     pub(crate) address: SocketAddr,
 }
 
 /// Reason why this host does not have the keys of its cluster.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum Exclusion {
-    /// It still waits for them.
+    /// The host's invitation has not been accepted yet.
     #[error(
         "this host is not a cluster member, because its invitation has not been accepted: run the command on a member"
     )]
     NotAdmitted,
-    /// They have changed without it.
+    /// The host was expelled, and the keys have changed without it.
     #[error(
         "this host is not a cluster member, because it was expelled: run the command on a member"
     )]
@@ -175,7 +177,9 @@ impl KeyStore {
         self.gossip_document_of(&self.trust())
     }
 
-    /// An expelled host gives its keys up. With them it would join a member that has lost its state, and has its first line.
+    /// Returns the keys for gossip, or a key of its own if this host is expelled. With the old
+    /// keys, it could join a member that has lost its state and restarted with its original join
+    /// line.
     fn gossip_document_of(&self, trust: &Trust) -> KeyDocument {
         match trust.roster.expulsion_of(self.own.fingerprint) {
             Some(_) => KeyDocument::new(self.lone_key.clone(), false),
@@ -183,19 +187,19 @@ impl KeyStore {
         }
     }
 
-    /// Uses these keys for gossip, now that it has started.
+    /// Connects the store to gossip once that has started, so that key changes are applied to it.
     pub fn attach(&self, gossip: Handle) {
         self.ban_expelled(&gossip, &self.trust().roster);
-        // Gossip starts once.
+        // Cannot fail: gossip starts only once.
         let _ = self.gossip.set(gossip);
     }
 
-    /// This host.
+    /// This host's identity.
     pub fn own(&self) -> &OwnHost {
         &self.own
     }
 
-    /// Returns an action of this host at the present time.
+    /// Returns a record of this host acting at the current time.
     pub(crate) fn act(&self) -> Act {
         Act {
             at: now(),
@@ -208,7 +212,8 @@ impl KeyStore {
         self.gossip.get()
     }
 
-    /// Returns the invitation in the join token, unless its inviter was expelled, or it has brought the present keys.
+    /// Returns the invitation in the join token, unless this host has already redeemed it or its
+    /// inviter was expelled.
     pub(crate) fn invitation(&self) -> Option<Invited> {
         let (roster, invited) = (&self.trust().roster, self.token.invited()?);
         let known = roster.invitations.get(&fingerprint_of(&invited.secret.0));
@@ -219,7 +224,8 @@ impl KeyStore {
         (!is_spent && roster.expulsion_of(invited.inviter).is_none()).then_some(invited)
     }
 
-    /// Whether this host waits for its invitation to bring keys. Meanwhile gossip has the token as its key.
+    /// Whether this host has yet to redeem its invitation. Until then, gossip uses the token as its
+    /// key.
     pub(crate) fn lacks_keys(&self) -> bool {
         self.token.is_invitation && *self.trust().document.primary() == self.token.key
     }
@@ -227,7 +233,7 @@ impl KeyStore {
     /// Checks that this host may act for its cluster.
     ///
     /// # Errors
-    /// If it knows that it does not have the keys.
+    /// If this host has not been admitted yet, or knows that it was expelled.
     pub fn require_membership(&self) -> Result<(), Exclusion> {
         if self.lacks_keys() {
             return Err(Exclusion::NotAdmitted);
@@ -245,7 +251,8 @@ impl KeyStore {
         Some(expulsion.made.clone())
     }
 
-    /// Sets whether this host asks another cluster for admission. Meanwhile it admits no candidate.
+    /// Sets whether this host is asking another cluster for admission. While it is, it admits no
+    /// candidate.
     pub fn set_moving(&self, is_moving: bool) {
         self.is_moving.store(is_moving, Ordering::SeqCst);
     }
@@ -256,7 +263,8 @@ impl KeyStore {
         !self.token.is_invitation && document.keys().all(|key| *key != self.token.key)
     }
 
-    /// Whether the cluster of the join line has taken this host in, or its operator has acted for that cluster.
+    /// Whether the join line's cluster has admitted this host, or the operator has run a command
+    /// for that cluster on it.
     fn is_settled(&self, trust: &Trust) -> bool {
         let has_peers = self
             .gossip()
@@ -283,9 +291,9 @@ impl KeyStore {
         member.is_some_and(|member| member_meta::host_key(&member.meta) == Some(fingerprint))
     }
 
-    /// Sets the source of this host's relation to its cluster.
+    /// Sets the channel that tells whether this host is a full member or detached.
     pub fn watch_attachment(&self, attachment_rx: watch::Receiver<Attachment>) {
-        // Each part of the agent starts once.
+        // Cannot fail: each component of the agent starts only once.
         let _ = self.attachment_rx.set(attachment_rx);
     }
 
@@ -307,7 +315,8 @@ impl KeyStore {
             .collect()
     }
 
-    /// Returns the names of the followers that have fetched the key in use from this one. They may be absent, but need no old key.
+    /// Returns the names of the followers that have fetched the current key from this host. They
+    /// may seem offline, but no longer need an old key.
     pub(crate) fn supplied(&self) -> BTreeSet<String> {
         let (names, key) = &*lock(&self.supplied);
         match key.as_ref() == Some(self.document().primary()) {
@@ -347,7 +356,8 @@ impl KeyStore {
         missed.clone()
     }
 
-    /// Whether this agent has the current keys after a restart. Blocks: it waits for a running save, and repeats a failed one.
+    /// Whether this agent would still have the current keys after a restart. Blocks, because it
+    /// waits for a running save and retries a failed one.
     pub(crate) fn survives_restart(&self) -> bool {
         let document = self.document();
         let is_saved = self.save(Roster::has_same_decisions);
@@ -370,13 +380,14 @@ impl KeyStore {
     fn save(&self, is_current: fn(&Roster, &Roster) -> bool) -> bool {
         let mut saved = lock(&self.saved);
         if let Some(path) = self.directory.path() {
-            // Repeated, as the state directory may have been repaired. Without proofs, a command reports this directory.
+            // Try on every save, as the state directory may have been repaired. If this fails,
+            // commands report the missing directory.
             command_proof::create_directory(path);
         }
         if self.lacks_keys() {
             return false;
         }
-        // Read under the lock of the files, so that a slow save cannot overwrite newer content.
+        // Read while holding the `saved` lock, so that a slow save cannot overwrite newer content.
         let trust = self.trust();
         if saved.is_of_other_cluster {
             if !self.is_settled(&trust) {
@@ -386,7 +397,8 @@ impl KeyStore {
             saved.roster = None;
         }
         let Trust { document, roster } = &*trust;
-        // The roster comes first: after a crash, an agent must not have a key without the expulsion that it follows.
+        // Write the roster first: after a crash, an agent must not have a new key without the
+        // expulsion that caused it.
         if !saved
             .roster
             .as_ref()
@@ -404,7 +416,8 @@ impl KeyStore {
         saved.document.is_some()
     }
 
-    /// Changes the trust, applies it to gossip, and saves all but new enrolments. Blocks.
+    /// Modifies the keys and roster, applies the result to gossip, and saves it unless only
+    /// enrolments have changed. Blocks.
     pub(crate) fn update<T>(&self, change: impl FnOnce(&mut Trust) -> T) -> T {
         let changing = lock(&self.changing);
         let before = self.trust();
@@ -419,7 +432,7 @@ impl KeyStore {
         result
     }
 
-    /// The same for asynchronous tasks.
+    /// Like [`Self::update`], but runs on a blocking thread.
     pub(crate) async fn update_async<T: Send + 'static>(
         self: &Arc<Self>,
         change: impl FnOnce(&mut Trust) -> T + Send + 'static,
@@ -428,7 +441,7 @@ impl KeyStore {
         blocking(move || store.update(change)).await
     }
 
-    /// Gives a change to gossip, and logs it.
+    /// Applies changed keys and new expulsions to gossip, and logs them.
     fn apply(&self, before: &Trust, after: &Trust) {
         let Some(gossip) = self.gossip() else { return };
         let expulsions = after.roster.expulsions.iter();
@@ -436,7 +449,8 @@ impl KeyStore {
             .filter(|(id, _)| !before.roster.expulsions.contains_key(id))
             .peekable();
         if new.peek().is_some() {
-            // Before the keys: with them, this host would tell the others of a member that they have removed.
+            // Ban before installing the keys, or this host would gossip about a member that the
+            // others have removed.
             self.ban_expelled(gossip, &after.roster);
         }
         for (_, expulsion) in new {
@@ -467,7 +481,8 @@ impl KeyStore {
         let mut expelled = roster.expelled();
         expelled.remove(&self.own.fingerprint);
         let marks = expelled.into_iter().map(member_meta::host_key_field);
-        // If gossip is too busy for this, the host dies there as soon as its key is retired.
+        // If gossip is too busy to take the ban, it still declares the host dead once its key is
+        // retired.
         gossip.ban(marks.map(Into::into).collect());
     }
 }

@@ -1,4 +1,5 @@
-//! The key pair, gossip keys and roster with which a host starts, by its state directory and its join line.
+//! Determines the key pair, gossip keys and roster that a host starts with, from its state
+//! directory and its join line.
 //!
 //! Stored keys stay until the cluster of a new line has admitted the host. An expelled host gossips with a key of its own.
 
@@ -63,9 +64,9 @@ fn open_host_for(
 pub enum StoredCluster {
     /// There are no stored keys.
     None,
-    /// They are of the cluster of the line, and the host goes on with them.
+    /// The stored keys belong to the join line's cluster, and the host keeps using them.
     Same,
-    /// They are of another one, or of no use since an expulsion.
+    /// The stored keys belong to another cluster, or are useless since an expulsion.
     Other,
 }
 
@@ -82,7 +83,8 @@ pub(crate) struct Start {
 }
 
 impl Start {
-    /// Reads the state directory. It writes only the key pair for a new line, beside the present one. Blocks.
+    /// Reads the state directory. Writes only the key pair for a new join line, and keeps the
+    /// current pair. Blocks.
     pub(crate) fn load(
         directory: &StateDirectory,
         token: &JoinToken,
@@ -102,7 +104,8 @@ impl Start {
             new: (!is_known).then(|| id(&token.key)),
         };
         let (own, seed) = open_host_for(directory, host, lines)?;
-        // Scripts invite members again, and the line may have expired before they are restarted.
+        // Provisioning scripts may invite an existing member again, and that invitation may expire
+        // before the member restarts. Such a member keeps its stored keys.
         let is_invited_again =
             (token.invited().zip(roster.as_ref())).is_some_and(|(invited, roster)| {
                 roster.hosts.contains_key(&invited.inviter) && !roster.is_expelled_name(host.name)

@@ -25,7 +25,7 @@ pub(crate) const KEYS: StateFile = StateFile {
     kind: Kind::Secret,
     loss: "the agent uses the key in its join line",
 };
-/// A file of its own, which a downgraded agent leaves alone.
+/// The roster has its own file, so that a downgraded agent leaves it alone.
 const ROSTER: StateFile = StateFile {
     name: "roster.json",
     version: 1,
@@ -33,7 +33,7 @@ const ROSTER: StateFile = StateFile {
     kind: Kind::Secret,
     loss: "the agent learns of invitations and expulsions only from other hosts",
 };
-/// Suffix that the file of the keys gets when those of another cluster replace it.
+/// Suffix of the backup that is made when another cluster's keys replace the key file.
 pub(crate) const REPLACED: &str = "replaced";
 
 #[derive(Serialize, Deserialize)]
@@ -64,10 +64,11 @@ pub fn begin(directory: &Path, document: KeyDocument) -> io::Result<()> {
     }
 }
 
-/// Reason why a host cannot begin a cluster.
+/// Reason why a host cannot create a cluster.
 #[derive(Debug, thiserror::Error)]
 pub enum FirstKeyError {
-    /// The stored keys are those of a cluster with these other hosts, and may be this host's only way back.
+    /// The stored keys belong to a cluster with the named hosts, and may be this host's only way to
+    /// rejoin it.
     #[error("its state directory has the keys of a cluster with {}", at_most(.0, 4))]
     InUse(Vec<String>),
     /// A new key cannot be made or stored.
@@ -75,13 +76,13 @@ pub enum FirstKeyError {
     Failed(#[from] io::Error),
 }
 
-/// Returns the key for the host `name`, which begins a private cluster. Blocks.
+/// Returns the first key of a private cluster that the host `name` creates. Blocks.
 ///
 /// # Errors
-/// If it has been in another one, or cannot store a key.
+/// If the host has the keys of another cluster, or cannot store a key.
 pub fn first_key(directory: &StateDirectory, name: &str) -> Result<Key, FirstKeyError> {
     if let Some(StoredKeys { document, token }) = load_keys(directory) {
-        // `join-token` has made it, so other hosts may wait for this one with its line.
+        // `join-token` created this key, so other hosts may already have its join line.
         if token.is_none() && document.protection == Protection::Private {
             return Ok(document.primary().clone());
         }
@@ -114,7 +115,7 @@ pub(crate) fn load_roster(directory: &StateDirectory) -> Option<Roster> {
     Some(file.roster)
 }
 
-/// Returns whether the roster is on disk now.
+/// Saves the roster, and returns whether that succeeded.
 pub(crate) fn save_roster(directory: &StateDirectory, roster: &Roster) -> bool {
     let roster = roster.clone();
     directory.save(ROSTER, ROSTER.encode(&RosterFile { roster }))

@@ -1,4 +1,5 @@
-//! Stories of hosts that meet in any order. A meeting has the steps of `exchange.rs`.
+//! Scenarios in which hosts exchange keys in any order. `Host::meet` mirrors the steps of the
+//! `exchange` module.
 
 use std::time::Duration;
 
@@ -132,7 +133,7 @@ fn meet_all(hosts: &mut [Host]) {
     for near in 0..hosts.len() {
         for far in 0..hosts.len() {
             if let Ok([near, far]) = hosts.get_disjoint_mut([near, far]) {
-                // Refusals are part of the stories.
+                // Rejections are expected in these scenarios.
                 let _ = near.meet(far);
             }
         }
@@ -143,7 +144,7 @@ fn meet_all(hosts: &mut [Host]) {
 fn expelled_host_is_told_and_a_new_key_pair_does_not_help_it() {
     let [mut a, mut x] = cluster();
     a.expel(100, x.fingerprint);
-    // Also while its key is still valid.
+    // The host is rejected at every step, even while its key is still valid.
     loop {
         assert_eq!(x.meet(&mut a), Err(Refusal::Expelled(a.act())));
         assert_eq!(Host::new(9, &key(0)).meet(&mut a), Err(Refusal::NoKey));
@@ -199,7 +200,7 @@ fn invitation_admits_its_number_of_hosts_in_its_time_at_its_inviter() {
     assert_eq!(a.admit(b"none", 7, NOW).unwrap_err(), Refusal::Forgotten);
     let end = NOW.plus(Duration::from_secs(600));
     assert_eq!(a.admit(b"two", 7, end).unwrap_err(), Refusal::Expired(end));
-    // The second host has lost the first answer.
+    // The second host asks twice, as if it had lost the first response.
     for number in [7, 8, 8] {
         a.admit(b"two", number, NOW).unwrap();
     }
@@ -263,7 +264,8 @@ fn expulsion_makes_room_when_gossip_accepts_no_more_keys() {
     assert_eq!(a.trust.document.protection, Protection::Private);
 }
 
-/// An event of a story. Its numbers select hosts. Any subset of the meetings happens, so every partition is covered.
+/// An event in a scenario. Its numbers select hosts. Any subset of the exchanges can happen, so
+/// every partition is covered.
 #[derive(Debug, Clone)]
 enum Event {
     Meet(usize, usize),
@@ -290,10 +292,11 @@ fn event() -> impl Strategy<Value = Event> {
     ]
 }
 
-/// The first hosts are never expelled, and give the commands. Each of the others is the first installation of a machine.
+/// Number of initial hosts that are never expelled and run the commands. Each other initial host is
+/// the first installation of a machine.
 const STAYING: usize = 3;
 const FIRST_HOSTS: usize = 6;
-/// Number of new keys in a story. A host that misses more than sixteen is locked out.
+/// Maximum number of new keys in a scenario. A host that misses more than sixteen is locked out.
 const KEYS_MAX: usize = 12;
 
 struct Story {
@@ -305,7 +308,7 @@ struct Story {
     expelled: BTreeSet<usize>,
     /// Each new key, with the machines whose expulsion its maker knew.
     made: Vec<(Key, Vec<usize>)>,
-    /// The last number of a key, a host or an expulsion.
+    /// Counter from which new keys, hosts and expulsions are numbered.
     number: u16,
 }
 
