@@ -1,5 +1,6 @@
-//! Quality of the protocol, not speed of the code: false deaths in a large lossy cluster, the benefit of
-//! Lifeguard, and the time to detect a crash. Prints numbers only; no result is a failure.
+//! Measures the quality of the protocol, not the speed of the code: false deaths in a large lossy
+//! cluster, the benefit of Lifeguard, and the time to detect a crash. Only prints numbers, and
+//! never fails.
 //!
 //! ```text
 //! cargo bench -p memberlist --bench simulation -- [losses|lifeguard|detection|power|small|pace]
@@ -201,7 +202,8 @@ fn lifeguard() {
     let mut sums: [usize; 2] = [0; 2];
     for stall in [1, 2, 4, 8, 16, 32] {
         let (all, healthy) = stress(stall, HOSTS, |_| {});
-        // Notifying suspects has no switch; health and the dynamic timeout are disabled by their values.
+        // Notifying suspects cannot be turned off. A multiplier of 1 disables local health and the
+        // dynamic suspicion timeout.
         let (all_without, healthy_without) = stress(stall, HOSTS, |config| {
             config.awareness_max_multiplier = 1;
             config.suspicion_max_timeout_mult = 1;
@@ -373,7 +375,7 @@ fn small() {
     };
     let lossy = |loss| Faults {
         loss,
-        // A lost connection request is repeated after a second.
+        // TCP retransmits a lost SYN after a second.
         stream_slow: loss,
         stream_slow_delay: SECOND,
         ..Faults::default()

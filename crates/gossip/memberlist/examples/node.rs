@@ -1,4 +1,5 @@
-//! A bare member on the command line: joins, prints what it hears, leaves on end of input.
+//! A minimal member for the command line: joins a cluster, prints its events, and leaves at the end
+//! of input.
 //!
 //! `cargo run -p memberlist --example node -- NAME BIND_IP[:PORT] [SEED_IP:PORT…]`
 //!
@@ -59,7 +60,7 @@ async fn run() -> Result<(), Box<dyn Error>> {
 
     let (stop_tx, mut stop_rx) = tokio::sync::oneshot::channel();
     std::thread::spawn(move || {
-        // Both the end of input and an unreadable one mean: stop.
+        // Stop at the end of input, and also on a read error.
         let _ = std::io::copy(&mut std::io::stdin(), &mut std::io::sink());
         let _ = stop_tx.send(());
     });

@@ -197,7 +197,8 @@ fn tables_are_exchanged_only_if_digests_differ() {
         let exchanges = after.exchanges - before.exchanges;
         assert!(exchanges > 100, "{exchanges}");
         let brief = after.brief_sides - before.brief_sides;
-        // One exchange may be under way at the beginning, and the newcomer does not answer.
+        // Allow for one exchange in progress at the start, and for the newcomer, which does not
+        // respond.
         assert!(brief + 2 >= 2 * exchanges, "{brief} {exchanges}");
         assert_eq!(after.tables_exchanged, before.tables_exchanged);
     };

@@ -1,7 +1,7 @@
 //! Memory use caused by hostile input, as reported by the system: items 7, 9 and 14 of
 //! `CONFORMANCE.md`.
 //!
-//! A separate program with a single test, because the measurement covers the whole process.
+//! A separate test binary with a single test, because the measurement covers the whole process.
 #![cfg(all(feature = "driver", target_os = "linux"))]
 
 #[allow(dead_code, unused_imports, reason = "shared with other programs")]
@@ -12,7 +12,7 @@ use rand_pcg::Pcg64Mcg;
 
 use crate::support::*;
 
-/// Returns the increase of a peak during `work`.
+/// Returns how much the memory peak `field` grows during `work`.
 fn growth(field: &str, work: impl FnOnce()) -> usize {
     let before = peak(field);
     work();
@@ -62,18 +62,18 @@ fn fuzz(rounds: usize) {
 
 #[test]
 fn memory_stays_within_the_caps() {
-    // 7: no memory is reserved for a declared length. Two gigabytes would be visible as address
+    // Item 7: no memory is reserved for a declared length. Two gigabytes would show up as address
     // space.
     let declarations: Vec<_> = (0..=13).flat_map(huge_declarations).collect();
     assert_eq!(declarations.len(), 14 * 2 * 5 * 7);
     let grown = growth("VmPeak", || declarations.iter().for_each(|b| read_both(b)));
     assert!(grown < 256 * MIB, "{grown} bytes reserved");
 
-    // 14: noise uses almost no memory.
+    // Item 14: random input uses almost no memory.
     let grown = growth("VmHWM", || fuzz(30_000));
     assert!(grown < 8 * MIB, "{grown} bytes for noise");
 
-    // 9: a datagram inflates to 128 KiB at most, regardless of its content.
+    // Item 9: a datagram inflates to at most 128 KiB, regardless of its content.
     let bomb = bomb(64 * MIB);
     assert!(bomb.len() < 400_000, "{} bytes", bomb.len());
     let grown = growth("VmHWM", || {
@@ -84,8 +84,8 @@ fn memory_stays_within_the_caps() {
     });
     assert!(grown < 4 * MIB, "{grown} bytes for a datagram");
 
-    // 9: a stream inflates to 40 MiB at most; growing a buffer to that size may take twice as much
-    // for a moment.
+    // Item 9: a stream inflates to at most 40 MiB. Growing a buffer to that size may briefly take
+    // twice as much.
     let grown = growth("VmHWM", || {
         for _ in 0..2 {
             let mut decoder = StreamDecoder::new(filter(""));

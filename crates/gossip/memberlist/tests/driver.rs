@@ -78,7 +78,7 @@ async fn metadata_and_broadcasts_arrive_unchanged() {
 #[tokio::test]
 #[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn leave_ends_at_its_timeout() {
-    // Gossip is off, so the leave message is never used up.
+    // Gossip is off, so the leave message never leaves the queue.
     let (a, _a_events_rx) = start_a(|config| {
         config.gossip_interval = Duration::ZERO;
         config.probe_interval = Duration::ZERO;

@@ -32,7 +32,7 @@ impl Relay {
         access(&mut self.recording.lock().expect("not poisoned"))
     }
 
-    /// Forwards datagrams between `to` and its peer. They are lost while the relay is drops_datagrams.
+    /// Forwards datagrams between `to` and its peer. Drops them while `drops_datagrams` is set.
     async fn datagrams(self: Arc<Self>, socket: UdpSocket, to: SocketAddr) {
         let mut buffer = vec![0; 65_536];
         let mut other = None;
@@ -154,7 +154,7 @@ async fn encrypted_stream_ping_needs_a_common_key() {
         }
         assert!(streams.len() > 3, "{} streams", streams.len());
 
-        // With another key there is no valid answer: the same silence now causes a suspicion.
+        // With another key the TCP ping fails too, so the dropped datagrams now cause a suspicion.
         pair.b.replace_keyring(ring(&[2]).unwrap()).unwrap();
         let begin = pair.a.stats().node.suspicions;
         until("suspected", || pair.a.stats().node.suspicions > begin).await;

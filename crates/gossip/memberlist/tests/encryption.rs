@@ -261,7 +261,7 @@ fn permissive(name: &str, fills: &[u8]) -> Config {
     config
 }
 
-/// Answers secret questions, and only those.
+/// Delegate that responds only to encrypted queries.
 struct Secretive;
 
 impl Delegate for Secretive {

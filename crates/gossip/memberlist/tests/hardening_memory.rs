@@ -1,9 +1,10 @@
-//! Memory that thirty simultaneous bombs cost a member, as reported by the system.
+//! Measures the memory that thirty simultaneous compression bombs cost a member, as reported by the
+//! system.
 //!
-//! A separate program with a single test, because the measurement covers the whole process. The
+//! A separate test binary with a single test, because the measurement covers the whole process. The
 //! limit is 128 MiB for all data received on streams, regardless of the size that it inflates to.
-//! The test runs itself again with an allocator that returns freed memory at once: otherwise the
-//! memory that the allocator keeps would be measured, too.
+//! The test re-executes itself with allocator settings that release freed memory at once, so that
+//! memory cached by the allocator is not measured.
 #![cfg(all(feature = "driver", target_os = "linux"))]
 
 #[allow(dead_code, unused_imports, reason = "shared with other programs")]

@@ -1,5 +1,5 @@
-//! Tests of the crate's public interface. Simulations, and tests that measure the memory of a process, are
-//! separate programs.
+//! Tests of the crate's public interface. Simulations and memory measurements are separate test
+//! binaries.
 
 mod cluster;
 #[cfg(feature = "driver")]

@@ -1,7 +1,7 @@
 //! Test with a real Serf agent (hashicorp/memberlist 0.2.2) and keys: a member joins it, both list
 //! each other as alive, and the keys of both change without losing a member.
 //!
-//! Needs the `serf` program, which is a Debian package of that name.
+//! Needs the `serf` binary, from the Debian package of that name.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -106,7 +106,7 @@ impl Serf {
 
 impl Drop for Serf {
     fn drop(&mut self) {
-        // The agent may have ended already; the error is of no use here.
+        // The agent may have exited already, so ignore errors.
         let _ = self.agent.kill();
         let _ = self.agent.wait();
     }

@@ -1,4 +1,5 @@
-//! Members on loopback addresses, peers that talk to them byte by byte, and waiting for conditions.
+//! Test helpers: members on loopback addresses, raw peers that talk to them, and waiting for
+//! conditions.
 
 #[allow(dead_code, clippy::unwrap_used, reason = "shared with the unit tests")]
 #[path = "../src/wire/testing.rs"]
@@ -228,7 +229,8 @@ pub(crate) async fn ask(from: u8, to: &Handle, request: &[u8]) -> Vec<u8> {
     until_end(&mut open(from, to, request).await).await
 }
 
-/// A reset counts as an end: unread input on the other side causes one.
+/// Reads a stream to its end. A reset counts as the end, since unread input on the other side
+/// causes one.
 pub(crate) async fn until_end(stream: &mut (impl AsyncReadExt + Unpin)) -> Vec<u8> {
     let mut bytes = Vec::new();
     let _ = in_time("the end of a stream", stream.read_to_end(&mut bytes)).await;
@@ -280,7 +282,7 @@ pub(crate) fn stream_ping(node: &str) -> Vec<u8> {
 }
 
 /// Returns a compressed message that inflates to `inflated` bytes of value 8, the type of an
-/// application message. They are never in memory together.
+/// application message. The inflated bytes are never all in memory.
 pub(crate) fn bomb(inflated: usize) -> Vec<u8> {
     let mut lzw = Vec::new();
     let mut encoder = weezl::encode::Encoder::new(weezl::BitOrder::Lsb, 8);
@@ -290,8 +292,8 @@ pub(crate) fn bomb(inflated: usize) -> Vec<u8> {
     structure(9, &[("Buf", &raw(&lzw))])
 }
 
-/// Returns a line of the process status, in bytes: `VmPeak` is address space, `VmHWM` memory
-/// touched.
+/// Returns a field of `/proc/self/status` in bytes: `VmPeak` is peak address space, `VmHWM` peak
+/// resident memory.
 #[allow(dead_code, reason = "used by the programs that measure memory")]
 pub(crate) fn peak(field: &str) -> usize {
     let status = std::fs::read_to_string("/proc/self/status").expect("readable");

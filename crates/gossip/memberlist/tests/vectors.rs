@@ -34,7 +34,8 @@ const LZW_SAME_BYTES_MAX: usize = 1000;
 #[derive(Clone, Copy)]
 struct Sender {
     folder: &'static str,
-    /// The sender writes [`CLUSTER`] where the fork has a name, otherwise no name at all.
+    /// Whether the sender writes [`CLUSTER`] into the fork's cluster name field. Otherwise it omits
+    /// the field.
     names_cluster: bool,
 }
 

@@ -25,25 +25,25 @@ use crate::node::{Event, Member, Node, StreamRequest, Transmit};
 /// Largest possible datagram.
 const DATAGRAM_BYTES_MAX: usize = 65_536;
 
-/// Datagrams read per turn of the event loop: some milliseconds of work.
+/// Maximum datagrams read per event-loop iteration; a few milliseconds of work.
 const DATAGRAMS_PER_TURN: usize = 256;
 
-/// Datagrams read before timers fire late: more than a full socket buffer holds.
+/// Maximum datagrams read before due timers fire. More than a full socket buffer holds.
 const DATAGRAMS_BEFORE_TIMERS: usize = 8192;
 
 /// Maximum number of queued commands of the application and of streams.
 const COMMANDS_MAX: usize = 4096;
 
-/// Commands handled per turn.
+/// Maximum commands handled per event-loop iteration.
 const COMMANDS_PER_TURN: usize = 1024;
 
-/// Timeout for a full send buffer, after which the datagram is dropped.
+/// How long to wait for space in a full send buffer before dropping the datagram.
 const SEND_TIMEOUT: Duration = Duration::from_millis(10);
 
-/// Work for the core, at the given time.
+/// A closure that runs on the core task and receives the current time.
 type CoreJob = Box<dyn FnOnce(&mut CoreTask, Instant) + Send>;
 
-/// Queue of work for the core, for handles and streams.
+/// Queue through which handles and streams send work to the core task.
 #[derive(Debug, Clone)]
 pub(super) struct CoreQueue {
     commands_tx: mpsc::Sender<CoreJob>,
@@ -63,7 +63,7 @@ impl CoreQueue {
         self.commands_tx.try_send(Box::new(work)).is_ok()
     }
 
-    /// Queues work, and waits for room in the queue.
+    /// Queues work, waiting if the queue is full.
     ///
     /// # Errors
     /// The core has stopped.
@@ -75,7 +75,7 @@ impl CoreQueue {
         sent.map_err(|_| StreamError::Stopped)
     }
 
-    /// Lets the core do some work, and returns the result.
+    /// Runs `work` on the core task and returns its result.
     ///
     /// # Errors
     /// The core has stopped.
@@ -155,7 +155,7 @@ impl CoreTask {
             tokio::select! {
                 biased;
                 () = cancel.cancelled() => return,
-                // The next read reports the error again; there is nothing to handle here.
+                // Ignore an error here: the next read reports it again.
                 _ = self.udp.readable() => if self.read_datagrams(DATAGRAMS_PER_TURN) {
                     // A socket that is always readable would starve the other tasks of this thread.
                     tokio::task::yield_now().await;
@@ -168,11 +168,12 @@ impl CoreTask {
                 }
                 () = tokio::time::sleep_until(wakeup.into()) => {}
             }
-            // Commands and events get their turn, however fast datagrams arrive.
+            // Handle commands and events on every iteration, so that datagrams cannot starve them.
             self.handle_queued_commands(&mut commands_rx);
             self.deliver_backlog();
             if deadline.is_some_and(|deadline| deadline <= Instant::now()) {
-                // Read all datagrams that have arrived before timers judge members by missing replies.
+                // Drain the socket first, so that timers do not suspect members whose replies have
+                // already arrived.
                 self.read_datagrams(DATAGRAMS_BEFORE_TIMERS);
                 self.handle_queued_commands(&mut commands_rx);
                 let (rounds, now) = (self.node.counters().gossip_rounds, Instant::now());
@@ -210,7 +211,7 @@ impl CoreTask {
                     self.deliver_events();
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
-                // The error belongs to an earlier datagram that was not delivered, not to this one.
+                // The error concerns an earlier outgoing datagram that was not delivered.
                 Err(error) => tracing::debug!(%error, "receiving a datagram"),
             }
         }
@@ -265,7 +266,7 @@ impl CoreTask {
         self.stats.publish(&self.node, members);
     }
 
-    /// Publishes the members that only TCP reaches.
+    /// Publishes the members that are reachable only by TCP.
     fn report_udp_closed(&mut self) {
         let closed = self.node.udp_closed();
         self.stats.publish_udp_closed(closed);

@@ -1,4 +1,4 @@
-//! Kinds and rate-limited log messages of invalid input from peers.
+//! Classifies invalid input from peers, and logs it with a rate limit.
 
 use std::collections::HashMap;
 use std::fmt::Display;
@@ -9,15 +9,16 @@ use std::time::{Duration, Instant};
 use crate::wire::WireError;
 use crate::wire::error::EncryptionProblem;
 
-/// An error of the same kind and address is logged again only after this time without one.
+/// An error is logged again only after this long without one of the same kind from the same
+/// address.
 const QUIET_PERIOD: Duration = Duration::from_secs(3600);
 /// Maximum number of remembered kinds and addresses. Beyond it, new ones are not logged until old ones
 /// expire.
 const ERRORS_REMEMBERED_MAX: usize = 1024;
 
-/// Kind of input that none of the local keys decrypts.
+/// Error kind for input that none of the local keys decrypts.
 const ENCRYPTION: &str = "encryption";
-/// Kind of input that should have been encrypted.
+/// Error kind for input that should have been encrypted.
 const PLAINTEXT: &str = "plaintext";
 
 #[derive(Debug, Default)]
@@ -46,7 +47,7 @@ impl ErrorHistory {
     }
 }
 
-/// Log of errors, without repetitions.
+/// Logs peer errors, suppressing repeats.
 #[derive(Debug, Default)]
 pub(super) struct ErrorLog {
     history: Mutex<ErrorHistory>,
@@ -70,7 +71,7 @@ impl ErrorLog {
             PLAINTEXT => tracing::warn!(
                 "{peer} does not encrypt its gossip, so this host ignores it ({reason})"
             ),
-            // This is the answer to a request of this host, so no list of allowed senders helps.
+            // This is a response to our own request, so suggesting an allow list would not help.
             "stream_refused" => tracing::warn!(%peer, %reason, "a peer refuses this host"),
             _ => {
                 tracing::warn!(%peer, kind, %reason, remedy = "set SIDECAR_GOSSIP_ALLOW to the networks of your hosts", "dropped input of a peer");

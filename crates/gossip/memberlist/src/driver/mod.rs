@@ -47,7 +47,8 @@ pub use self::streams::{
 };
 pub use crate::node::{Config, Event, Lost, Member, UdpClosed};
 
-/// Application side of state exchanges. All methods but the last two are called on blocking threads, possibly several at once.
+/// The application's side of state exchanges (push/pull). All methods but the last two are called
+/// on blocking threads, possibly several at once.
 pub trait Delegate: Send + Sync + 'static {
     /// Returns the complete application state for a state exchange; empty for none. `join` is true for an
     /// explicit join.
@@ -68,37 +69,42 @@ pub trait Delegate: Send + Sync + 'static {
         self.local_state(join)
     }
 
-    /// Returns the opening message to `peer` for an exchange without member tables, or `None` if the peer does
-    /// not support it. `members` is the digest of the local table and must be part of the message: the
-    /// application compares the digests and calls [`Handle::exchange_tables`] if they differ. By default,
-    /// tables are exchanged.
+    /// Returns the first message to `peer` for an exchange without member tables, or `None` if the
+    /// peer does not support that. The message must include `members`, the digest of the local
+    /// table: the application compares digests and calls [`Handle::exchange_tables`] if they
+    /// differ. By default, tables are exchanged.
     fn brief_opening(&self, peer: &Member, members: u64) -> Option<Bytes> {
         let _ = (peer, members);
         None
     }
 
-    /// Returns the reply to `theirs`, a question of [`Handle::ask_secret`], or `None` if it is none. It arrived encrypted,
-    /// and the reply is encrypted with the same key. By default, there are no such questions.
+    /// Returns the reply if `theirs` is a query sent with [`Handle::ask_secret`], and `None`
+    /// otherwise. The query arrived encrypted, and the reply is encrypted with the same key. The
+    /// default returns `None`.
     fn secret_reply(&self, theirs: &Bytes) -> Option<Bytes> {
         let _ = theirs;
         None
     }
 
-    /// Returns the reply to `theirs`, the state of a member that has not sent its table, or `None` to send the
-    /// local table all the same. `members` is the digest of the local table. By default, the table is sent.
+    /// Returns the reply to `theirs`, the state of a member that has not sent its table, or `None`
+    /// to reply with the local table anyway. `members` is the digest of the local table. By
+    /// default, the table is sent.
     fn brief_reply(&self, theirs: &Bytes, members: u64) -> Option<Bytes> {
         let _ = (theirs, members);
         None
     }
 
-    /// Whether `theirs` is a question that a detached node answers, too. It is called on the runtime, and must not block.
+    /// Whether `theirs` is a query that this node responds to even while detached. Called on the
+    /// async runtime, so it must not block.
     fn is_answered_when_detached(&self, theirs: &Bytes) -> bool {
         let _ = theirs;
         false
     }
 
-    /// Returns the wait before the reply to `theirs`, if that is a request of [`Handle::fetch`]. Its result tells whether to reply
-    /// at all. The application limits the number and the time of these waits. It is called on the runtime, and must not block.
+    /// Supports long polling: if `theirs` is a [`Handle::fetch`] request, returns a future to await
+    /// before replying. The future's output tells whether to reply at all. The application must
+    /// limit the number and duration of these waits. Called on the async runtime, so it must not
+    /// block.
     fn hold(&self, theirs: &Bytes) -> Option<Pin<Box<dyn Future<Output = bool> + Send + '_>>> {
         let _ = theirs;
         None
@@ -134,7 +140,7 @@ pub enum StartError {
 pub struct JoinOutcome {
     /// Number of seeds that completed a state exchange.
     pub contacted: usize,
-    /// The other seeds, with the reason.
+    /// The seeds that failed, each with its error.
     pub errors: Vec<(SocketAddr, JoinError)>,
 }
 
@@ -170,16 +176,18 @@ pub async fn start(
     Ok((handle, events_rx))
 }
 
-/// Use of the TCP port by the application, beside gossip.
+/// Options for sharing the gossip TCP port with the application's own protocols.
 #[derive(Debug, Default)]
 pub struct SharedPort {
-    /// Non-blocking listener of an earlier process. It is used if it has the address `config.bind`.
+    /// Non-blocking listener inherited from an earlier process. Used if it is bound to
+    /// `config.bind`.
     pub inherited: Option<std::net::TcpListener>,
-    /// Receivers of the connections that are no gossip; `None` if there are none.
+    /// Channels that receive non-gossip connections; `None` if the port is only for gossip.
     pub entrances: Option<Entrances>,
 }
 
-/// Like [`start`], on a shared port. Also returns another descriptor of the listener.
+/// Like [`start`], but shares the TCP port with the application. Also returns a duplicate of the
+/// listener.
 ///
 /// # Errors
 /// As for [`start`].
@@ -280,7 +288,7 @@ impl Handle {
         self.inner.core.try_send(ban)
     }
 
-    /// Connects to a member from the address of gossip, for an [`AppConnection`].
+    /// Opens a TCP connection to a member from the gossip bind address, for an [`AppConnection`].
     ///
     /// # Errors
     /// If the connection fails.
@@ -327,8 +335,8 @@ impl Handle {
         outcome
     }
 
-    /// Returns the members that have failed, which are retried until they answer or expire, and those that have left, for
-    /// [`Handle::add_lost`] of the next run.
+    /// Returns the members that have failed or left, to pass to [`Handle::add_lost`] in the next
+    /// run. Failed members are retried until they respond or expire.
     pub async fn lost(&self) -> Vec<Lost> {
         let lost = self.inner.core.call(|core, now| core.node.lost(now)).await;
         // The core is gone only after a shutdown.
@@ -371,21 +379,21 @@ impl Handle {
             .try_send(|core, _| core.node.exchange_with_any());
     }
 
-    /// Sends a query to the application of a member and returns its answer: the state that its
-    /// [`Delegate::brief_reply`] returns for `question`. Only for members that support the query.
+    /// Sends a query to a member's application, and returns what its [`Delegate::brief_reply`]
+    /// returns for `question`. Only use this with members that support the query.
     ///
     /// # Errors
-    /// No connection, or no answer. Nothing has changed.
+    /// If the connection fails or there is no response. Nothing has changed.
     pub async fn ask(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
         let reply = self.inner.streams.query(to, question, false).await;
         reply.map_err(|error| (&error).into())
     }
 
-    /// Like [`Handle::ask`], for secrets: question and answer are encrypted even if other messages are not. The answer is
-    /// what the peer's [`Delegate::secret_reply`] returns.
+    /// Like [`Handle::ask`], but the query and the response are encrypted even if other messages
+    /// are not. Returns what the peer's [`Delegate::secret_reply`] returns.
     ///
     /// # Errors
-    /// No keys, no connection, or no answer. Nothing has changed.
+    /// If there are no keys, the connection fails, or there is no response. Nothing has changed.
     pub async fn ask_secret(&self, to: SocketAddr, question: Bytes) -> Result<Bytes, JoinError> {
         let reply = self.inner.streams.query(to, question, true).await;
         reply.map_err(|error| (&error).into())
@@ -406,11 +414,13 @@ impl Handle {
         self.inner.stats.snapshot().is_detached
     }
 
-    /// Opens an exchange in which the peer learns nothing but `request`. Returns the peer's state. If its table comes with it,
-    /// [`Node::copy_table`] applies that, and its digest is returned. Every kind of peer answers an empty request with both.
+    /// Fetches a peer's state, sending it only `request`. If the response includes the peer's
+    /// member table, applies it with [`Node::copy_table`] and also returns its digest. Every
+    /// memberlist implementation responds to an empty request with both state and table.
     ///
     /// # Errors
-    /// No connection, no answer, or a peer of another cluster. Nothing has changed.
+    /// If the connection fails, there is no response, or the peer is in another cluster. Nothing
+    /// has changed.
     pub async fn fetch(
         &self,
         to: SocketAddr,
@@ -502,7 +512,8 @@ impl Handle {
         self.inner.security.replace(new, None)
     }
 
-    /// Replaces all gossip keys and the two switches of [`Config`] in one step.
+    /// Atomically replaces all gossip keys and the `verify_incoming` and `verify_outgoing` settings
+    /// of [`Config`].
     ///
     /// # Errors
     /// The member was started without a keyring.
@@ -531,7 +542,8 @@ impl Handle {
         self.inner.security.is_encrypting()
     }
 
-    /// Returns the gossip keys, the primary one first, with the two switches of [`Config`]; empty without a keyring.
+    /// Returns the gossip keys, primary key first, with the `verify_incoming` and `verify_outgoing`
+    /// settings. The list is empty without a keyring.
     pub fn keys(&self) -> KeysInUse {
         self.inner.security.keys()
     }

@@ -13,11 +13,11 @@ use tokio::sync::watch;
 
 use crate::wire::{Envelope, Key, Keyring, KeyringError, NONCE_BYTES, Nonce};
 
-/// Label and encryption around all traffic.
+/// The gossip label and encryption keys that apply to all traffic.
 #[derive(Debug)]
 pub(super) struct Security {
     envelope: Mutex<Envelope>,
-    /// Number of replacements of the keys.
+    /// Counts how often the keys have been replaced.
     pub(super) changed_tx: watch::Sender<u64>,
 }
 

@@ -11,7 +11,7 @@ use super::StartError;
 const SOCKET_BUFFER_BYTES: usize = 2 << 20;
 /// Smallest requested size; below it the system's default is no worse.
 const SOCKET_BUFFER_BYTES_MIN: usize = 64 << 10;
-/// Backlog of the TCP listener. Connections of another protocol at the port may come in bursts.
+/// Backlog of the TCP listener. Large, because other protocols on the port may connect in bursts.
 const BACKLOG: u32 = 1024;
 /// Attempts to find a port that is free for both protocols.
 const PORT_ATTEMPTS: usize = 16;
@@ -45,7 +45,8 @@ pub(super) fn bind(
     }
 }
 
-/// Address of a peer as stored in the member table. An IPv6 socket reports IPv4 peers as `::ffff:10.0.0.1`.
+/// Normalises a peer's address to the form used in the member table. An IPv6 socket reports IPv4
+/// peers as `::ffff:10.0.0.1`.
 pub(super) fn canonical(peer: SocketAddr) -> SocketAddr {
     SocketAddr::new(peer.ip().to_canonical(), peer.port())
 }

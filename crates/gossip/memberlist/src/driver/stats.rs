@@ -37,15 +37,15 @@ pub struct Stats {
     pub streams_failed: u64,
     /// Invalid entries skipped in the member tables of peers.
     pub entries_skipped: u64,
-    /// Pings by stream that this node has answered.
+    /// TCP pings that this node has acknowledged.
     pub stream_pings_answered: u64,
-    /// Pings by stream meant for another node at this address, left unanswered.
+    /// TCP pings that were ignored because they named another node.
     pub stream_pings_for_others: u64,
     /// Bytes written to connections.
     pub stream_bytes_out: u64,
     /// Completed state exchanges that this node initiated.
     pub exchanges_out: u64,
-    /// Total duration of these exchanges, in microseconds.
+    /// Total duration of the state exchanges that this node initiated, in microseconds.
     pub exchange_micros: u64,
     /// Total duration of gossip rounds, including the sending of their datagrams, in microseconds.
     pub gossip_micros: u64,
@@ -108,7 +108,7 @@ impl SharedStats {
         *published.unwrap_or_else(PoisonError::into_inner) = Arc::new(closed);
     }
 
-    /// Copies the statistics of the node, after every turn of the core.
+    /// Copies the node's statistics. Called after every iteration of the core's event loop.
     pub(super) fn publish(&self, node: &Node, members: usize) {
         self.update(|stats| {
             stats.node = *node.counters();

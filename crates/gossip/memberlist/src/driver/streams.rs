@@ -1,6 +1,6 @@
-//! Connections for state exchanges, pings by stream and long user messages. One task and one
-//! request per connection. This module limits counts, bytes and times; `wire` and the node
-//! interpret the bytes.
+//! TCP connections for state exchanges, pings and long user messages. Each connection has one task
+//! and carries one request. This module limits connection counts, sizes and durations; `wire` and
+//! the node interpret the bytes.
 //!
 //! | module | contents |
 //! | --- | --- |
@@ -72,7 +72,7 @@ struct Exchange {
     join: bool,
     /// Whether this node may omit its member table.
     may_be_brief: bool,
-    /// Whether a detached node has asked, which copies the table.
+    /// Whether the request comes from a detached node, which copies the table.
     is_fetch: bool,
     role: ExchangeRole,
 }
@@ -82,15 +82,15 @@ enum ExchangeRole {
     Initiator(SocketAddr),
     /// The peer has opened the exchange.
     Responder {
-        /// State of its application.
+        /// The peer's application state.
         theirs: Bytes,
-        /// Protection of its message.
+        /// How the peer's request was encrypted.
         protection: Protection,
     },
 }
 
 impl ExchangeRole {
-    /// Address of the peer, if this node initiates and has yet to look it up, and the side that
+    /// Returns the peer's address if this node is the initiator, and the side of the stream that
     /// this node writes.
     fn side(&self) -> (Option<SocketAddr>, StreamSide) {
         match self {
@@ -99,7 +99,8 @@ impl ExchangeRole {
         }
     }
 
-    /// Protection of the message to answer.
+    /// Returns how the request being replied to was encrypted; `Protection::None` for the
+    /// initiator.
     fn request(&self) -> &Protection {
         match self {
             Self::Initiator(_) => &Protection::None,
@@ -157,8 +158,8 @@ impl Streams {
             .map_err(|_| StreamError::Timeout(timeout, doing))
     }
 
-    /// Returns an encoder with the current keys, for use on any thread. `request` is the protection of the message to
-    /// answer, if there is one.
+    /// Returns an encoder with the current keys, for use on any thread. `request` tells how the
+    /// request being replied to, if any, was encrypted.
     fn encoder(
         &self,
         request: &Protection,
@@ -204,7 +205,8 @@ impl Streams {
         let (delegate, encode) = (self.delegate.clone(), self.encoder(role.request()));
         let sealed = tokio::task::spawn_blocking(move || {
             ours.user_state = match role {
-                // Peers would use the state of a node that they cannot reach.
+                // Send no state while detached, or peers would use the state of a node that they
+                // cannot reach.
                 _ if is_detached => Bytes::new(),
                 ExchangeRole::Initiator(_) => delegate.opening(peer.as_ref(), join),
                 ExchangeRole::Responder { theirs, .. } => delegate.reply(&theirs, join),
@@ -271,7 +273,8 @@ impl Streams {
         join: bool,
         mut reserved: Reservation,
     ) -> Result<(), StreamError> {
-        // The table is released after the merge, the state when the application drops it.
+        // The table's memory is released after the merge, and the state's memory when the
+        // application drops it.
         let for_table = reserved.split_off(remote.user_state.len());
         if !remote.user_state.is_empty() {
             remote.user_state = with_reservation(remote.user_state, reserved);

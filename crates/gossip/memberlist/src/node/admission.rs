@@ -1,4 +1,5 @@
-//! Admission of tables, announcements and datagrams by the identity of their cluster.
+//! Accepts or rejects member tables, alive messages and datagrams, depending on the sender's
+//! cluster identity.
 //!
 //! | identities | join | other exchange |
 //! | --- | --- | --- |
@@ -24,9 +25,11 @@ use crate::wire::message::{
     Accusation, Ack, Alive, Message, MessageRef, NodeState, PushNode, PushPull, socket_addr,
 };
 
-/// Time for which an outsider's messages are dropped: its suspicion of this node, and its gossip to the dead.
+/// How long an outsider's messages are dropped. Covers its suspicion timeout for this node, plus
+/// the time for which it gossips to dead members.
 const OUTSIDER_TTL: Duration = Duration::from_secs(60);
-/// Minimum time between two exchanges with members that do not know this node. Behind address translation none does.
+/// Minimum interval between exchanges with members that do not know this node. Behind NAT, no
+/// member does.
 const INTRODUCTION_INTERVAL_MIN: Duration = Duration::from_secs(2);
 
 /// The peer of a state exchange belongs to another cluster. Its state must not be merged.
@@ -47,12 +50,13 @@ fn address_of(row: &PushNode) -> SocketAddr {
 }
 
 impl Node {
-    /// Decides on the request of a state exchange. Call it before [`Node::push_pull`] and [`Node::merge`].
+    /// Checks that an incoming state exchange comes from this cluster. Call it before
+    /// [`Node::push_pull`] and [`Node::merge`].
     ///
     /// # Errors
     /// The peer belongs to another cluster.
     pub fn admit_request(&mut self, now: Instant, table: &PushPull) -> Result<(), OtherCluster> {
-        // A node with support for identities is the first row of its table.
+        // A node that supports cluster identities lists itself first in its table.
         let (Some(own), Some(sender)) = (self.identity.own, table.nodes.first()) else {
             return Ok(());
         };
@@ -70,7 +74,8 @@ impl Node {
         self.admit_table(now, sender, table, &clusters)
     }
 
-    /// Decides on the reply of the node at `from` to a state exchange. Call it before [`Node::merge`].
+    /// Checks that the reply from `from` to a state exchange comes from this cluster. Call it
+    /// before [`Node::merge`].
     ///
     /// # Errors
     /// The peer belongs to another cluster. If it is a seed, this node may move there.
@@ -100,7 +105,8 @@ impl Node {
             (None, Some(theirs)) => self.set_cluster(*theirs),
             (Some(ours), Some(_)) if !clusters.contains(&ours) => {
                 self.add_outsiders(now, live_rows(table).map(address_of));
-                // A peer without support for identities would merge a reply.
+                // Do not reply to a peer without support for identities, which would merge the
+                // reply.
                 if self.membership_in(&sender.meta).is_none() {
                     return Err(OtherCluster { reply: None });
                 }
@@ -121,7 +127,8 @@ impl Node {
         Ok(())
     }
 
-    /// Identities in a table, the most frequent one first. Only peers without support for them list several.
+    /// Returns the cluster identities in a table, the most frequent first. Only peers that do not
+    /// support identities list more than one.
     fn clusters_in(&self, table: &PushPull) -> Vec<ClusterId> {
         let mut counts = BTreeMap::<ClusterId, usize>::new();
         for cluster in live_rows(table).filter_map(|row| self.membership_in(&row.meta)?.cluster) {
@@ -132,7 +139,7 @@ impl Node {
         clusters
     }
 
-    /// Whether a table is of this node's cluster, if identities cannot tell.
+    /// Guesses whether a table belongs to this node's cluster when one side has no identity.
     fn recognises(
         &self,
         now: Instant,
@@ -192,7 +199,7 @@ impl Node {
             }
             return false;
         }
-        // A member with other seeds than before may have moved.
+        // A member whose seeds have changed may have moved to another cluster.
         let before = existing.and_then(|entry| self.membership_in(&entry.meta));
         let has_stayed = before.is_some_and(|before| before.seeds == seeds);
         if has_stayed {
@@ -202,8 +209,8 @@ impl Node {
         has_stayed
     }
 
-    /// Removes the members whose metadata contains one of these marks, and refuses them from now on. The marks replace the
-    /// previous ones.
+    /// Removes the members whose metadata contains one of the byte strings in `marks`, and rejects
+    /// them from now on. Replaces the previous ban list.
     pub fn ban(&mut self, now: Instant, marks: Vec<Bytes>) {
         self.identity.banned = marks;
         let banned = self
@@ -216,7 +223,8 @@ impl Node {
         }
     }
 
-    /// Whether metadata, or a request that repeats a part of it, has the mark of a banned node.
+    /// Whether `meta` contains the mark of a banned node. It may be a member's metadata, or a
+    /// request that repeats part of it.
     pub fn is_banned(&self, meta: &[u8]) -> bool {
         let has_mark = |mark: &Bytes| meta.windows(mark.len().max(1)).any(|part| part == mark);
         self.identity.banned.iter().any(has_mark)
@@ -260,11 +268,12 @@ impl Node {
         outsiders.any(|(_, until)| now < *until) && members.all(|entry| entry.addr.ip() != from)
     }
 
-    /// Helps an outsider to notice that this node is not its member.
+    /// Responds to a node of another cluster in a way that makes it remove this node from its
+    /// table.
     pub(super) fn answer_outsider(&mut self, from: SocketAddr, message: &MessageRef<'_>) {
         let us = self.config.name.as_str();
         match message {
-            // The wrong sequence number lets the probe fail.
+            // Use a wrong sequence number so that the probe fails.
             Message::Ping(ping) if ping.node == us => self.send_identity(from, !ping.seq_no),
             Message::Suspect(suspect) if suspect.node == us && self.cluster().is_some() => {
                 let leave = Message::Dead(Accusation::leave(us, suspect.incarnation));

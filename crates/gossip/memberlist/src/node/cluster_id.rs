@@ -22,20 +22,21 @@ impl fmt::Display for ClusterId {
     }
 }
 
-/// Cluster of a member, and the settings that led it there.
+/// The cluster that a member belongs to, and a hash of the seeds that led it there.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Membership {
-    /// `None` until the member has learned or founded it.
+    /// The cluster's identity; `None` until the member has learned or generated it.
     pub cluster: Option<ClusterId>,
-    /// Hash of its configured seeds; 0 if it has none.
+    /// Hash of the member's configured seeds; 0 if it has none.
     pub seeds: u32,
 }
 
 /// Encoding of a [`Membership`] in the application's metadata.
 #[derive(Debug, Clone, Copy)]
 pub struct MembershipCodec {
-    /// Returns `None` for members without support for identities.
+    /// Reads the membership from metadata. Returns `None` for members that do not support cluster
+    /// identities.
     pub read: fn(meta: &[u8]) -> Option<Membership>,
-    /// Returns the metadata with another membership, at the same length.
+    /// Returns the metadata with the membership replaced. Its length stays the same.
     pub write: fn(meta: &[u8], Membership) -> Bytes,
 }

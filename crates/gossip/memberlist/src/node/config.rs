@@ -1,5 +1,5 @@
-//! Settings of a member, with unit, default and reason. One flat value serves the state machine and
-//! the shell around it. The state machine never reads `bind`.
+//! A member's settings, with their units, defaults and rationale. One flat struct configures both
+//! the state machine and the driver. The state machine never reads `bind`.
 //!
 //! Defaults are the LAN profile of the Go library as Go Sidecar configures it.
 
@@ -22,7 +22,7 @@ pub const NAME_BYTES_MAX: usize = 255;
 /// Longest name of a cluster, in bytes. Every announcement carries it.
 pub const CLUSTER_NAME_BYTES_MAX: usize = 255;
 
-/// Bytes of a compound message with the longest possible announcement as its only part, without the
+/// Size of a compound message that holds only the longest possible alive message, excluding the
 /// cluster name: name and metadata at their limits, an IPv6 address, any incarnation and port.
 const ANNOUNCEMENT_BYTES_MAX: usize = 4 + 91 + NAME_BYTES_MAX + META_BYTES_MAX;
 
@@ -32,7 +32,8 @@ const UDP_BUFFER_SIZE_MAX: usize = 65_000;
 /// Longest user message sent by stream, in bytes.
 pub const STREAM_USER_BYTES_MAX: usize = 1 << 20;
 
-/// Generation of peers that outgoing messages are written for. Messages of both are read.
+/// The memberlist variant for which outgoing messages are written. Messages from both variants are
+/// always accepted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Profile {
     /// The fork inside Go Sidecar. It does not know the state *left*, which is therefore sent as *dead*.
@@ -53,7 +54,7 @@ pub struct Config {
     /// Accept announcements without a cluster name, for HashiCorp peers. A *different* name is
     /// still rejected. Default no.
     pub accept_missing_cluster_name: bool,
-    /// Generation of peers to write for. Default [`Profile::GoSidecar`].
+    /// The memberlist variant for which messages are written. Default [`Profile::GoSidecar`].
     pub profile: Profile,
     /// Bind address of the UDP socket and the TCP listener. Default `0.0.0.0:7946`; port 0 picks a
     /// free port.
@@ -74,9 +75,10 @@ pub struct Config {
     /// disjoint ranges. Serf agents use 2, 5, 5. Default 0, 0, 0.
     pub delegate_versions: [u8; 3],
 
-    /// Gossip keys. With keys all traffic is encrypted, and only traffic encrypted with one of them
-    /// is accepted. Only the shell uses this setting and the three below; the state machine merely
-    /// leaves room for them. Default none, since Go Sidecar does not support keys.
+    /// Gossip keys. With keys, all traffic is encrypted, and only traffic encrypted with one of
+    /// them is accepted. Only the driver uses this setting and the next three; the state machine
+    /// just reserves space for their overhead. Default none, since Go Sidecar does not support
+    /// keys.
     pub keyring: Option<Keyring>,
     /// With keys: reject plaintext. Default yes; no while keys are rolled out to a plaintext cluster.
     pub verify_incoming: bool,
@@ -86,9 +88,9 @@ pub struct Config {
     /// Label in front of all traffic, at most 255 bytes. Traffic with another label is dropped.
     /// Default none, since Go Sidecar and HashiCorp before 0.3 do not support labels.
     pub label: String,
-    /// Networks from which traffic is accepted. Traffic from others is dropped unread and counted,
-    /// so a member outside these networks becomes suspect and is lost. Outgoing connections are not
-    /// affected. Only the shell uses this setting. Default none: all are accepted.
+    /// Networks from which traffic is accepted. Other traffic is counted and dropped unread, so a
+    /// member outside these networks becomes suspect and then dead. Outgoing connections are not
+    /// affected. Only the driver uses this setting. Default none, which accepts all.
     pub allow_from: Vec<Subnet>,
 
     /// Time between gossip rounds; zero turns gossip off. Default 200 ms.
@@ -100,7 +102,7 @@ pub struct Config {
     /// Time for which dead members still receive gossip, so that they can refute, and the age at
     /// which they are reaped. Default 30 s.
     pub gossip_to_the_dead: Duration,
-    /// Transmits of a broadcast: this × ⌈log10(members + 1)⌉. Default 4.
+    /// Each broadcast is transmitted this × ⌈log10(members + 1)⌉ times. Default 4.
     pub retransmit_mult: u32,
     /// Bytes per gossip interval for broadcasts that are sent at once instead of with the next
     /// round. Default 64 KiB.
@@ -117,7 +119,8 @@ pub struct Config {
     /// them off. Default 10 s.
     pub rejoin_interval: Duration,
 
-    /// Time between probe rounds; zero turns failure detection (and forgetting) off. Default 1 s.
+    /// Time between probe rounds; zero turns off failure detection and the reaping of dead members.
+    /// Default 1 s.
     pub probe_interval: Duration,
     /// Also watch the next live member by name, and send heartbeats to the previous one. That bounds
     /// the time until a dead host is detected. Default yes.
@@ -125,17 +128,17 @@ pub struct Config {
     /// Time to wait for a direct ack before indirect probes. Keep it above the 99th percentile of
     /// round-trip times and below `probe_interval`. Default 500 ms.
     pub probe_timeout: Duration,
-    /// Relays asked for an indirect probe. Default 3.
+    /// Number of members asked to probe a target indirectly. Default 3.
     pub indirect_checks: usize,
-    /// Try a ping by TCP beside the indirect ones. Default yes.
+    /// Whether to try a TCP ping along with the indirect probes. Default yes.
     pub tcp_pings: bool,
     /// Upper limit of the health score plus one: an unhealthy node probes at most this many times
     /// slower. Default 8.
     pub awareness_max_multiplier: u32,
 
-    /// Shortest suspicion: this × log10(members) × `probe_interval`. Default 5.
+    /// The minimum suspicion timeout is this × log10(members) × `probe_interval`. Default 5.
     pub suspicion_mult: u32,
-    /// Longest suspicion, as a multiple of the shortest. Default 6.
+    /// Maximum suspicion timeout, as a multiple of the minimum. Default 6.
     pub suspicion_max_timeout_mult: u32,
     /// After this time a dead member's name may be taken over from another address. Default
     /// 30 s; zero: never. A member that left can be replaced at once.

@@ -26,14 +26,15 @@ use super::timers::Timer;
 use super::{Event, Node, StreamRequest};
 use crate::wire::message::{Accusation, Alive, Message, NodeState, Ping, RawIp, socket_addr};
 
-/// At most one conflict event per name in this time.
+/// Minimum interval between conflict events for one name.
 const CONFLICT_EVENT_INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// Conflicts under examination at a time; others wait for their next announcement.
+/// Maximum number of conflicts examined at once. Further ones wait for their next alive message.
 const CONFLICTS_MAX: usize = 16;
-/// Pings to each address. Of eight pings and their acks all are lost in one of 200 conflicts where a
-/// third of all datagrams is lost.
+/// Number of pings sent to each address. At one-third packet loss, all eight go unacknowledged in
+/// one of 200 conflicts.
 const PINGS_PER_ADDR: u32 = 8;
-/// Members that receive a move directly. The others receive it by gossip.
+/// Maximum number of members that are told of an address change directly. The others learn of it by
+/// gossip.
 const MOVE_TARGETS_MAX: usize = 1024;
 
 /// An address conflict under examination.
@@ -41,7 +42,8 @@ const MOVE_TARGETS_MAX: usize = 1024;
 pub(super) struct AddressConflict {
     /// The announcement from the other address.
     claim: Alive,
-    /// The old address. For the local name it is the announced one, as the local address is the new one.
+    /// The old address. In a conflict over the local name, this is the announced address, because
+    /// the local address counts as the new one.
     old: DisputedAddr,
     /// The new address; `None` for the local name.
     new: Option<DisputedAddr>,
@@ -53,7 +55,7 @@ pub(super) struct AddressConflict {
 struct DisputedAddr {
     addr: SocketAddr,
     seq_no: u32,
-    /// Whether a node of the disputed name answers there.
+    /// Whether a node with the disputed name has responded at this address.
     is_answered: bool,
 }
 
@@ -64,7 +66,8 @@ impl AddressConflict {
 }
 
 impl Node {
-    /// The time that an address has to answer before its node counts as moved: two probe intervals.
+    /// How long the old address has to respond before its node counts as moved: two probe
+    /// intervals.
     fn conflict_timeout(&self) -> Duration {
         2 * self.config.probe_interval.max(self.config.probe_timeout)
     }
@@ -102,9 +105,9 @@ impl Node {
         if is_own {
             self.events.push_back(Event::Contested);
         } else if is_live {
-            // A newcomer sees the owner of the name in any push/pull. Its own announcement is not
-            // gossiped, so it is forwarded to the owner here, before the owner takes the newcomer's
-            // records for its own old ones.
+            // The newcomer learns of the name's owner from any push/pull, but its own alive message
+            // is not gossiped. Forward it to the owner, before the owner mistakes the newcomer's
+            // records for old ones of its own.
             let claim = self.encode(&Message::Alive(alive.clone()));
             self.send(existing, &[claim], false);
         }
@@ -134,7 +137,7 @@ impl Node {
         self.address_conflicts.len()
     }
 
-    /// Pings the addresses once more, or decides.
+    /// Pings the disputed addresses again, or resolves the conflict after the last ping.
     pub(super) fn probe_disputed_addrs(&mut self, now: Instant, name: &str) {
         let pause = self.conflict_timeout() / PINGS_PER_ADDR;
         let Some(conflict) = self.address_conflicts.get_mut(name) else {
@@ -186,8 +189,8 @@ impl Node {
         })
     }
 
-    /// Recognises a ping of this node to itself: the old address is another address of this host.
-    /// Returns whether it was one.
+    /// Detects a conflict ping that this node sent to itself, which shows that the old address also
+    /// belongs to this host. Returns whether `seq_no` is such a ping.
     pub(super) fn handle_own_ping(&mut self, now: Instant, seq_no: u32) -> bool {
         let name = self.config.name.clone();
         let own = self.address_conflicts.get(&name);
@@ -208,8 +211,8 @@ impl Node {
         let Some(entry) = self.table.find(name) else {
             return;
         };
-        // The node itself may have announced the move meanwhile. After a leave message of this node
-        // no announcement may bring it back.
+        // The node may have announced its move in the meantime. And once this node is leaving, no
+        // alive message may bring it back.
         if entry.addr() == claimed || self.leaving {
             return;
         }

@@ -1,4 +1,4 @@
-//! Verification of state exchange rows and of reported deaths that contradict the local table.
+//! Verifies push/pull rows and dead messages that contradict the local table.
 //!
 //! In Go, a row that lists a live member as dead is an accusation that the receiver gossips, and a
 //! row that lists a dead member as alive makes the receiver gossip its own accusation. When two
@@ -13,9 +13,10 @@
 //! affects only a member that died while the sender of the table was cut off, and while many others
 //! return.
 //!
-//! A member that reaches few others declares them dead, and its suspicions may never have arrived
-//! here. So a member that this node has reached gets a probe interval to refute such a death. A
-//! real death is not delayed, since that time has passed during the suspicion.
+//! A member that can reach few others declares them dead, and its suspect messages may never have
+//! arrived here. So a member that has responded to this node's probes gets one probe interval to
+//! refute a dead message. This does not delay a real death, since that interval has already passed
+//! during the suspicion.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::time::{Duration, Instant};
@@ -28,11 +29,11 @@ use super::table::MemberEntry;
 use super::timers::Timer;
 use crate::wire::message::{Accusation, NodeState};
 
-/// Limit on members contacted because of one table, chosen at random. The next table lists the
-/// others again if they are still disputed.
+/// Maximum number of randomly chosen members contacted per merged table. The others appear in the
+/// next table if they are still disputed.
 const CHECKS_PER_TABLE_MAX: usize = 16;
 
-/// Limit on accused members with an outstanding answer.
+/// Maximum number of accused members whose response is pending.
 const PENDING_CHECKS_MAX: usize = 64;
 
 /// Long-dead members that must return with a newer incarnation within [`REJOIN_WINDOW`] before the
@@ -44,23 +45,26 @@ const REJOIN_WINDOW: Duration = Duration::from_secs(10);
 #[derive(Debug)]
 struct ConflictingRow {
     name: String,
-    /// Incarnation of the accusation, or `None` if the row lists a member as alive that is not alive here.
+    /// Incarnation at which the row lists the member as suspect or dead; `None` if it lists a
+    /// member as alive that is not alive here.
     accused: Option<u32>,
 }
 
-/// An accusation that is accepted unless the accused member answers.
+/// A suspect or dead report that takes effect unless the accused member refutes it in time.
 #[derive(Debug)]
 struct PendingCheck {
     incarnation: u32,
-    /// The member that has declared the death; `None` for a row, which leads only to a suspicion.
+    /// The member that declared the death; `None` for a push/pull row, which only leads to a
+    /// suspicion.
     declared_by: Option<String>,
     until: Instant,
 }
 
-/// See the module documentation.
+/// State of the checks on push/pull rows and dead messages that contradict the local table.
 #[derive(Debug, Default)]
 pub(super) struct ConflictChecks {
-    /// Number of contradictions in the current table, and the sample of them.
+    /// Number of contradicting rows seen in the table being merged; `sampled` holds a sample of
+    /// them.
     rows_seen: usize,
     sampled: Vec<ConflictingRow>,
     pending: BTreeMap<String, PendingCheck>,
@@ -69,7 +73,7 @@ pub(super) struct ConflictChecks {
 }
 
 impl ConflictChecks {
-    /// Whether answers of accused members are outstanding.
+    /// Whether any accused member's response is pending.
     #[cfg(feature = "sim")]
     pub(super) fn has_pending(&self) -> bool {
         !self.pending.is_empty()
@@ -101,7 +105,8 @@ impl Node {
         entry.state == NodeState::Dead && now.saturating_duration_since(entry.state_change) > keep
     }
 
-    /// Whether an announcement is accepted although it is not newer than the death.
+    /// Whether to accept an alive message that is not newer than the member's death, because many
+    /// members are rejoining.
     pub(super) fn accepts_rejoin(
         &self,
         entry: &MemberEntry,
@@ -190,7 +195,7 @@ impl Node {
         Some(accused_at + self.config.probe_interval).filter(|until| now < *until)
     }
 
-    /// Sends a member its accusation.
+    /// Sends the accused member a suspect message, and starts waiting for its refutation.
     fn start_check(&mut self, name: String, check: PendingCheck) {
         let entry = self.table.find(&name);
         let Some(entry) = entry.filter(|_| self.conflict_checks.has_room()) else {
@@ -204,7 +209,7 @@ impl Node {
         self.conflict_checks.pending.insert(name, check);
     }
 
-    /// Applies the accusations of the members that have not answered in time.
+    /// Applies the suspect and dead reports about members that have not refuted them in time.
     pub(super) fn expire_conflict_checks(&mut self, now: Instant) {
         let pending = std::mem::take(&mut self.conflict_checks.pending);
         let (unanswered, pending): (BTreeMap<_, _>, _) = pending

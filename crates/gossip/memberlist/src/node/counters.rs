@@ -8,13 +8,13 @@ pub struct Counters {
     pub probes_succeeded: u64,
     /// Pings repeated after a missing ack.
     pub pings_repeated: u64,
-    /// Pings of others that have arrived by datagram.
+    /// UDP pings from other nodes that this node has acknowledged.
     pub pings_answered: u64,
-    /// Probe rounds in which only the stream answered: the UDP path to that member is broken.
+    /// Probe rounds in which only the TCP ping succeeded, so the UDP path to that member is broken.
     pub probes_answered_by_tcp_only: u64,
     /// Members found to be reachable only by TCP.
     pub udp_closed: u64,
-    /// Probe rounds without any answer.
+    /// Probe rounds without any response.
     pub probes_failed: u64,
     /// Probe rounds with an extended deadline, as this node itself seemed to be at fault.
     pub probes_stretched: u64,
@@ -22,7 +22,7 @@ pub struct Counters {
     pub probe_micros: u64,
     /// Acks and nacks that no request was waiting for.
     pub acks_unknown: u64,
-    /// Pings to this address that name another node.
+    /// Pings that were ignored because they named another node.
     pub pings_for_others: u64,
     /// Pings and relay requests beyond the fourth in one datagram.
     pub requests_over_limit: u64,
@@ -34,30 +34,31 @@ pub struct Counters {
     pub suspicions: u64,
     /// Suspicions that expired at this node.
     pub deaths_declared: u64,
-    /// Those of them with fewer confirmations than wanted.
+    /// Expired suspicions that had fewer confirmations than wanted.
     pub deaths_unconfirmed: u64,
-    /// Those that ended early because the host was silent.
+    /// Suspicions that ended early because the host did not respond to TCP connection attempts.
     pub silent_deaths: u64,
     /// Members that became dead or left, from any source.
     pub deaths_applied: u64,
-    /// Accusations of this node that it refuted.
+    /// Suspect or dead messages about this node that it refuted.
     pub refutations: u64,
-    /// Accusations of this node far beyond its incarnation: broken or forged.
+    /// Suspect or dead messages about this node with an incarnation far beyond its own, so corrupt
+    /// or forged.
     pub far_accusations: u64,
-    /// Irrefutable accusations that were dropped.
+    /// Suspect or dead messages dropped because their maximum incarnation could never be refuted.
     pub irrefutable_refused: u64,
-    /// Accusations repeated to restarted members that did not know of them.
+    /// Suspect messages resent to restarted members that did not know of them.
     pub accusations_repeated: u64,
     /// Members contacted directly because a table listed them as dead.
     pub accused_asked: u64,
-    /// Those of them that answered.
+    /// Directly contacted members that refuted the report in time.
     pub accused_answered: u64,
     /// Long-dead members accepted as alive without a newer incarnation, because others had returned
     /// with one.
     pub believed_back: u64,
-    /// Accusations of this node that it had already refuted, answered with its announcement.
+    /// Already refuted suspect or dead messages to which this node replied with its alive message.
     pub old_accusations_answered: u64,
-    /// Accusations repeated to suspects that this node could not reach.
+    /// Suspect messages resent to suspects that this node could not reach.
     pub suspects_reminded: u64,
     /// Announcements of a name from a second address.
     pub conflicts: u64,
@@ -85,7 +86,7 @@ pub struct Counters {
     pub messages_repeated: u64,
     /// Missing messages that were requested.
     pub messages_wanted: u64,
-    /// Requests for messages that were repeated because no answer arrived.
+    /// Requests for messages that were repeated because no response arrived.
     pub messages_wanted_again: u64,
     /// State exchanges requested because messages with known IDs did not arrive.
     pub messages_given_up: u64,

@@ -1,4 +1,4 @@
-//! Outgoing datagrams: the sizes of their parts, their receivers, and their way into the queue of transmits.
+//! Builds outgoing datagrams and queues them for sending. Also defines the sizes of their parts.
 
 use std::net::SocketAddr;
 
@@ -23,9 +23,9 @@ const CRC_VERSION: u8 = 5;
 #[derive(Debug, Clone, Copy)]
 pub(super) struct GossipTarget {
     pub(super) to: SocketAddr,
-    /// Whether it verifies checksums.
+    /// Whether the receiver verifies checksums.
     pub(super) crc: bool,
-    /// Whether it supports lazy push.
+    /// Whether the receiver supports lazy push.
     pub(super) supports_lazy_push: bool,
 }
 
@@ -70,7 +70,7 @@ impl Node {
         self.send_packet(to, crc);
     }
 
-    /// Encodes an accusation by this node.
+    /// Encodes a suspect message from this node.
     pub(super) fn encode_suspect(&self, name: &str, incarnation: u32) -> Bytes {
         self.encode(&Message::Suspect(Accusation {
             incarnation,

@@ -9,8 +9,8 @@ use crate::wire::message::{Accusation, MessageRef, NodeState, socket_addr};
 
 impl Node {
     /// Counts a received message as a transmit of the same queued message, while the queue exceeds
-    /// one gossip round. The original sends every message as often as a single sender would have
-    /// to, so that in large clusters many simultaneous joins fill all queues for minutes.
+    /// one gossip round. Go memberlist has every node send each message as often as a sole sender
+    /// would have to, so in large clusters many simultaneous joins fill all queues for minutes.
     pub(super) fn count_duplicate(&mut self, message: &MessageRef<'_>) {
         let round = self.config.gossip_messages * self.packet_budget;
         if self.membership.bytes() <= round {
@@ -32,7 +32,7 @@ impl Node {
         }
     }
 
-    /// Whether the message certainly changes nothing and needs no answer.
+    /// Whether the message is certain to change nothing and needs no reply.
     pub(super) fn is_duplicate(&self, message: &MessageRef<'_>) -> bool {
         match message {
             MessageRef::Alive(alive) => {
@@ -54,7 +54,7 @@ impl Node {
     }
 
     fn is_duplicate_accusation(&self, accusation: &Accusation<&str>, merely_suspect: bool) -> bool {
-        // An accusation of this node may need a refutation, and irrefutable ones are counted.
+        // A report about this node may need a refutation, and irrefutable reports must be counted.
         if accusation.node == self.config.name || accusation.incarnation == u32::MAX {
             return false;
         }

@@ -1,10 +1,11 @@
-//! The detached state of a node that others cannot reach, as behind address translation. As a member it would be declared dead
-//! and refute without end, and receive no gossip.
+//! Detached mode, for a node that others cannot reach, for example behind NAT. As a normal member
+//! it would receive no gossip, and would be declared dead and refute that endlessly.
 //!
 //! A detached node has left as far as the others know. It neither probes, gossips nor merges. Its table is a copy of a member's,
 //! which the application fetches. The application also decides when the node detaches and attaches.
 //!
-//! It remembers the members that leave that table: they may have detached, too, and be its only way back to a cluster.
+//! A detached node remembers the members that leave the copied table: they may have detached too,
+//! and be its only way back to a cluster.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -58,7 +59,7 @@ impl Node {
         self.announce_self(Urgency::Immediate);
         self.arm_periodic_timers(now);
         self.postpone_founding(now);
-        // The members lack the application's state of this node.
+        // Exchange states with one member, since the cluster lacks this node's application state.
         let partner = self.sample_live(1).into_iter();
         self.requests
             .extend(partner.map(|target| StreamRequest::join(target.to)));
@@ -79,8 +80,8 @@ impl Node {
             self.replace_table(now, rows);
             return digest;
         }
-        // Accusations are left to probes and state exchanges. Nodes that the member cannot reach would refute them at once, and
-        // so flap faster.
+        // Leave suspect and dead rows to probes and state exchanges. Nodes that the member cannot
+        // reach would refute them at once, and so flap faster.
         for row in rows {
             if matches!(row.state, NodeState::Alive | NodeState::Left) {
                 self.merge_node(now, row);
@@ -107,7 +108,7 @@ impl Node {
                 departures.insert(row.name, state);
                 continue;
             }
-            // Suspects count as alive: the member decides their fate.
+            // Treat suspects as alive: the member that sent the table decides whether they die.
             let entry = MemberEntry::new(alive_of(row), now);
             if entry.name == self.config.name && entry.addr() == own_address {
                 listed_at = Some(entry.incarnation);
@@ -132,7 +133,8 @@ impl Node {
                 self.forget(entry);
                 continue;
             }
-            // A member that was reaped meanwhile must not raise an alarm.
+            // Report a member that has been reaped in the meantime as left, not dead, to avoid a
+            // false alarm.
             let state = *departures.get(&entry.name).unwrap_or(&NodeState::Left);
             self.rejoin
                 .remember_loss(&entry.name, entry.addr(), state, now);
@@ -140,7 +142,7 @@ impl Node {
             self.events
                 .push_back(Event::Left(Member { state, ..member }));
         }
-        // A detached node has no other occasion for this.
+        // Expire here, because a detached node runs no rejoin timer.
         self.rejoin.expire(now);
         self.members_version += 1;
         if let Some(incarnation) = listed_at {
@@ -148,7 +150,7 @@ impl Node {
         }
     }
 
-    /// Remembers a node that is not in the table as lost.
+    /// Remembers a node as lost if it is neither in the table nor banned.
     pub(super) fn remember_stranger(&mut self, now: Instant, row: &PushNode, state: NodeState) {
         if self.table.find(&row.name).is_none() && !self.is_banned(&row.meta) {
             let address = socket_addr(row.addr, row.port);
@@ -156,8 +158,9 @@ impl Node {
         }
     }
 
-    /// Sends the leave message, with a higher incarnation than `listed`. An announcement precedes it in the datagram: a member
-    /// that has declared this node dead would ignore the leave, and look for the node for days.
+    /// Sends this node's leave message, with a higher incarnation than `listed`. An alive message
+    /// precedes it in the datagram, because a member that has declared this node dead would ignore
+    /// the leave and keep retrying the node for days.
     fn send_detachment(&mut self, listed: u32) {
         // A leave message at the highest incarnation could never be refuted.
         self.incarnation = self.incarnation.max(listed).min(u32::MAX - 2) + 1;

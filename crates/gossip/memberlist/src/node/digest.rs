@@ -11,7 +11,7 @@ use xxhash_rust::xxh3::xxh3_64;
 use super::Node;
 use crate::wire::message::{NodeState, RawIp, Versions};
 
-/// Latest digest, with the version of the members for which it was computed.
+/// The last computed digest, as (`members_version`, digest).
 #[derive(Debug, Default)]
 pub(super) struct CachedDigest(pub(super) Option<(u64, u64)>);
 
@@ -32,7 +32,7 @@ impl Node {
 
     fn compute_table_digest(&self) -> u64 {
         let live = self.table.iter().filter(|entry| entry.is_live());
-        // A sum, as the tables of two members are in different orders.
+        // Sum the hashes, so that the digest does not depend on the order of the table.
         live.map(|entry| row_hash(entry.hash, entry.incarnation, entry.state))
             .fold(0, u64::wrapping_add)
     }

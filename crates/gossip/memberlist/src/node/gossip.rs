@@ -1,9 +1,9 @@
-//! Gossip rounds, broadcasts that are piggybacked on other messages, and broadcasts that are sent
-//! at once. After `gossip` in `state.go` and `sendMsg` in `net.go` of the memberlist fork.
+//! Gossip rounds, piggybacked broadcasts and immediate broadcasts. Based on `gossip` in `state.go`
+//! and `sendMsg` in `net.go` of the memberlist fork.
 //!
-//! A broadcast of the application takes two ways. [`Node::send_eager`] sends it at once to a few
-//! members. [`Node::gossip`] then repeats it in each round: its ID for members with lazy push, and
-//! its content if a receiver of the round has none.
+//! An application broadcast is sent in two ways. [`Node::send_eager`] sends it at once to a few
+//! members. [`Node::gossip`] then repeats it in each round: only its ID to members that support
+//! lazy push, and its content if any receiver of the round does not.
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
@@ -34,7 +34,7 @@ const LOW_TRAFFIC_DIVISOR: usize = 64;
 #[derive(Debug)]
 pub(super) struct EagerBroadcast {
     pub(super) encoded: Bytes,
-    /// Whether it is a short form, which only members with lazy push understand.
+    /// Whether this is a message's short form, which only members with lazy push understand.
     pub(super) lazy_push_only: bool,
 }
 
@@ -67,7 +67,8 @@ impl Node {
             return;
         }
         let message_id = lazy_push::message_id(&payload);
-        // Other members relay the message, and the application must not receive it back.
+        // Mark the message as seen, so that copies relayed by other members are not delivered back
+        // to the application.
         self.note_seen(message_id);
         let encoded = self.encode(&Message::User(payload));
         let eager = EagerBroadcast {
@@ -87,8 +88,8 @@ impl Node {
         self.truncate_user_queue();
     }
 
-    /// Returns the key of a broadcast in the queue. One without a name gets a number of its own, so
-    /// that it replaces no other.
+    /// Returns the queue key for a broadcast. An unnamed broadcast gets a unique number, so that it
+    /// replaces no other.
     fn user_key(&mut self, name: Option<String>) -> UserKey {
         if let Some(name) = name {
             return UserKey::Named(name);
@@ -107,7 +108,7 @@ impl Node {
         }
     }
 
-    /// Drops the excess, which is sent with its gossip round instead.
+    /// Drops eager broadcasts beyond the limit. They are still sent with the next gossip round.
     pub(super) fn truncate_eager(&mut self) {
         self.eager.truncate(EAGER_MAX);
         self.eager_urgent = self.eager_urgent.min(self.eager.len());
@@ -129,10 +130,10 @@ impl Node {
         }
     }
 
-    /// Runs a gossip round: sends one batch after the other to the same few members. Without a
-    /// receiver nothing is taken from the queue, so that no transmit is wasted. Unlike in the Go
-    /// fork, nothing is sent twice in a round. There a short queue uses up all of its transmits on
-    /// the same few members at once, and the others may never receive the message.
+    /// Runs a gossip round: sends successive batches to the same few members. Without a receiver,
+    /// nothing is taken from the queue, so no transmit is wasted. Nothing is sent twice in a round.
+    /// The Go fork does that, so a short queue uses up all its transmits on the same few members,
+    /// and the others may never receive the message.
     ///
     /// Returns `true` if there was a broadcast and a receiver. A member that joins later is
     /// announced, which re-arms the timer.
@@ -159,7 +160,7 @@ impl Node {
             }
         }
         self.advertise_ids(&targets);
-        // Only now, so that the round takes no broadcast twice.
+        // Requeue only at the end, so that the round sends no broadcast twice.
         self.put_broadcasts_back();
         true
     }
@@ -230,7 +231,7 @@ impl Node {
         size
     }
 
-    /// Random live members.
+    /// Returns up to `count` random live members other than this node.
     pub(super) fn sample_live(&mut self, count: usize) -> Vec<GossipTarget> {
         let us = &self.config.name;
         let sample = self.table.sample(&mut self.rng, count, |entry| {
@@ -260,7 +261,7 @@ impl Node {
         free
     }
 
-    /// Counts a transmit for each broadcast taken.
+    /// Requeues the taken broadcasts, counting one transmit for each.
     fn put_broadcasts_back(&mut self) {
         let limit = transmit_limit(self.config.retransmit_mult, self.table.len());
         self.membership.put_back(limit);
@@ -291,11 +292,12 @@ impl Node {
     }
 }
 
-/// Whether a member may be the receiver of a gossip round. A dead one may for the time `keep`.
+/// Whether a member may be chosen as a gossip target. A dead member remains eligible for the
+/// duration `keep`.
 fn receives_gossip(entry: &MemberEntry, now: Instant, keep: Duration) -> bool {
     match entry.state {
         NodeState::Alive | NodeState::Suspect => true,
-        // It may be alive and must learn that it is considered dead.
+        // The member may actually be alive, and must learn that it is considered dead.
         NodeState::Dead => now.saturating_duration_since(entry.state_change) <= keep,
         NodeState::Left => false,
     }

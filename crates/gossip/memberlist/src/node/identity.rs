@@ -1,12 +1,14 @@
-//! Identity of a cluster, which keeps clusters of equal name apart. Go memberlist has none: one datagram to a reused
-//! address merges two clusters for good.
+//! Cluster identities, which keep clusters with the same name apart. Go memberlist has none, so one
+//! datagram to a reused address merges two clusters permanently.
 //!
-//! Each member announces a [`Membership`] in its metadata. A node starts with a stored identity or without one, and
-//! learns it from the first table or member that has one. If no member has one, the member with the lowest name founds
-//! it once the cluster is complete. Until then groups that join each other merge, so that hosts may start in any order.
+//! Each member announces a [`Membership`] in its metadata. A node that starts without a stored
+//! identity learns it from the first table or member that has one. If no member has one, the member
+//! with the lowest name *founds* the cluster, that is, generates the identity, once the cluster is
+//! complete. Until then, groups that join each other merge, so hosts may start in any order.
 //!
-//! Clusters with different identities never merge, because no setting could separate them again. Single nodes move
-//! between them as their seeds say (`seed_choice`), and `admission` refuses all other contact.
+//! Clusters with different identities never merge, because no setting could separate them again.
+//! Individual nodes move between them by following their seeds (`seed_choice`), and `admission`
+//! rejects all other contact.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -22,24 +24,24 @@ use super::timers::Timer;
 use super::{Event, LEAVE_TARGETS_MAX, Member, Node};
 use crate::wire::message::{Accusation, Alive, Message, NodeState};
 
-/// Time without a new member before a cluster is founded. Two probe intervals: a cluster that still lists this node
-/// has contacted it by then.
+/// How long no member may join before a cluster identity is generated. Two probe intervals, so that
+/// an existing cluster that still lists this node has time to contact it.
 const FOUNDING_DELAY: Duration = Duration::from_secs(2);
 /// Time after the start for which an incomplete cluster waits for its other parts.
 const FORMATION_TIME: Duration = Duration::from_secs(600);
 /// Time for the application to drop the data of the old cluster before this node joins the new one.
 const MOVE_PAUSE: Duration = Duration::from_millis(300);
 
-/// State of the local node.
+/// The local node's cluster identity, and the nodes that it rejects.
 #[derive(Debug, Default)]
 pub(super) struct Identity {
-    /// `None` if identities are off.
+    /// This node's membership; `None` if cluster identities are disabled.
     pub(super) own: Option<Membership>,
     /// End of [`FORMATION_TIME`]; `None` after a start with a stored identity.
     pub(super) forming_until: Option<Instant>,
     /// Addresses in other clusters, with the time until which their messages are dropped.
     pub(super) outsiders: BTreeMap<SocketAddr, Instant>,
-    /// Parts of the metadata of the nodes that are refused.
+    /// Byte strings that identify banned nodes by their metadata.
     pub(super) banned: Vec<Bytes>,
     /// Time of the last exchange with a member that did not know this node.
     pub(super) last_introduction: Option<Instant>,
@@ -71,7 +73,8 @@ impl Node {
         }
     }
 
-    /// Founds the cluster if that falls to this node, and tries again later otherwise.
+    /// Generates the cluster identity if this node is responsible for it. Otherwise tries again
+    /// later.
     pub(super) fn try_founding(&mut self, now: Instant) {
         let peers = self.live_peers_len();
         let is_complete = if self.is_forming(now) {
@@ -79,7 +82,7 @@ impl Node {
         } else {
             peers > 0 || self.has_all_seeds()
         };
-        // Only one side of a partition has the majority.
+        // Require a majority, so that only one side of a partition generates an identity.
         let has_majority = || {
             let lost = self.lost(now);
             lost.iter().filter(|member| !member.has_left).count() <= peers
@@ -96,7 +99,7 @@ impl Node {
         self.postpone_founding(now);
     }
 
-    /// Takes this identity and announces it.
+    /// Adopts the identity `cluster` and announces it.
     pub(super) fn set_cluster(&mut self, cluster: ClusterId) {
         let (Some(codec), Some(own)) = (self.config.membership, &mut self.identity.own) else {
             return;

@@ -1,8 +1,8 @@
-//! Lazy push: gossip rounds carry only the IDs of application messages, four bytes each, and
-//! members that support lazy push request the messages they have not seen. The contents are sent
-//! eagerly to a few members on first receipt, and a member that they miss fetches them once. The
-//! original sends every message to all members repeatedly. After "Epidemic Broadcast Trees"
-//! (Leitão, Pereira, Rodrigues 2007), without the trees.
+//! Lazy push: gossip rounds carry only the four-byte IDs of application messages, and members that
+//! support lazy push request the messages they have not seen. Contents are sent eagerly to a few
+//! members on first receipt, and a member that misses them fetches them once. Go memberlist instead
+//! sends every message to all members repeatedly. Based on "Epidemic Broadcast Trees" (Leitão,
+//! Pereira, Rodrigues 2007), without the trees.
 //!
 //! | user message | bytes |
 //! | --- | --- |
@@ -52,10 +52,11 @@ const IDS_PER_ROUND_MAX: usize = 2048;
 /// Minimum time for which a message is remembered as seen; the maximum is twice that. Longer than
 /// its ID is gossiped.
 const SEEN_TTL_MIN: Duration = Duration::from_secs(5);
-/// Limit on messages remembered in one such period. Beyond it the oldest are forgotten sooner.
+/// Maximum number of messages remembered per `SEEN_TTL_MIN` period. Beyond it, the oldest are
+/// forgotten sooner.
 const SEEN_MAX: usize = 16_384;
 
-/// Number of members that may request messages: the latest receivers of IDs.
+/// Number of recent *IHAVE* receivers that are allowed to request messages.
 const REQUESTERS_MAX: usize = 32;
 
 /// Limit on requested messages that are outstanding. Others are requested when their IDs are
@@ -88,9 +89,10 @@ pub(super) struct LazyPush {
     /// Time of the latest state exchange that replaced requests.
     last_fallback: Option<Instant>,
     advertised_to: VecDeque<SocketAddr>,
-    /// Bytes sent in answer to requests since the last round.
+    /// Bytes sent in response to *IWANT* requests since the last round.
     pub(super) bytes_served: usize,
-    /// Whether all live members support lazy push, with the version of the table for which it was computed.
+    /// Cache of whether all live members support lazy push, with the table version for which it was
+    /// computed.
     all: Option<(u64, bool)>,
 }
 
@@ -148,7 +150,7 @@ impl Node {
 
     /// Whether a member supports lazy push.
     pub(super) fn supports_lazy_push(&self, entry: &MemberEntry) -> bool {
-        // Most members carry the same metadata as this one.
+        // Fast path: most members have the same metadata as this node.
         self.config.lazy_push.is_some_and(|supports_lazy_push| {
             entry.meta == self.config.meta || supports_lazy_push(&entry.meta)
         })

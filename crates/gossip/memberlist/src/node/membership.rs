@@ -1,6 +1,6 @@
-//! Effect of announcements and accusations on the table: the rules of `aliveNode`, `suspectNode`
-//! and `deadNode` in `state.go` of hashicorp/memberlist. For equal incarnations dead and left
-//! override suspect, and suspect overrides alive.
+//! Applies alive, suspect and dead messages to the member table, following `aliveNode`,
+//! `suspectNode` and `deadNode` in `state.go` of hashicorp/memberlist. At equal incarnations, dead
+//! and left override suspect, and suspect overrides alive.
 
 use std::time::{Duration, Instant};
 
@@ -15,24 +15,26 @@ use super::{Event, Node};
 use crate::wire::encode_message;
 use crate::wire::message::{Accusation, Alive, Message, NodeState, RawIp, Versions, socket_addr};
 
-/// An accusation this far ahead of the local incarnation does not result from ordinary refutations.
+/// A suspect or dead message this far ahead of the local incarnation cannot result from ordinary
+/// refutations.
 const INCARNATION_GAP_MAX: u32 = 1 << 20;
 
-/// Average number of members that probe a suspect as soon as they receive the accusation. Three
-/// have to confirm.
+/// Average number of members that probe a suspect as soon as they receive the suspect message.
+/// Three confirmations are needed.
 const SUSPECT_PROBERS: f64 = 10.0;
 
-/// One in this many members may be declared dead early as silent, and one in any case. If more are
-/// silent at the same time, the network has failed between living hosts, which will be back.
+/// At most one in this many members, but at least one, may be declared dead early for being
+/// unresponsive. If more are unresponsive at once, the network has probably failed and the hosts
+/// will be back.
 const MEMBERS_PER_SILENT_DEATH: usize = 10;
-/// A member that died within this time still counts as silent at the same time.
+/// A member that died within this window still counts as currently unresponsive.
 const SILENT_WINDOW: Duration = Duration::from_secs(5);
 
-/// Limit on queued announcements and accusations. At the default pace gossip sends this many in
-/// half a second. For changes of more nodes at once, state exchanges are faster.
+/// Maximum number of queued alive, suspect and dead messages. By default, gossip sends this many in
+/// half a second. When more nodes change at once, state exchanges are faster.
 const ANNOUNCEMENTS_MAX: usize = 512;
 
-/// Origin of an accusation.
+/// Origin of a suspect or dead report.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum AccusationSource {
     /// A message or a state exchange.
@@ -41,12 +43,12 @@ pub(super) enum AccusationSource {
     Local,
 }
 
-/// Time at which an announcement is sent.
+/// When a membership message is sent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Urgency {
     /// With the next gossip round.
     NextRound,
-    /// At once to a few members, and with the rounds.
+    /// At once to a few members, and then with the gossip rounds.
     Immediate,
 }
 
@@ -144,7 +146,7 @@ impl Node {
         self.announce(&name, Message::Alive(alive), Urgency::NextRound);
         self.emit_joined(&name);
         if first_peer && !self.leaving {
-            // The first announcement had no receiver.
+            // Announce this node again, since its first announcement had no receiver.
             self.announce_self(Urgency::Immediate);
         }
     }
@@ -172,7 +174,7 @@ impl Node {
             entry.state_change = now;
         }
         let member = entry.member();
-        // Only a failed probe of this node arms a reminder.
+        // An armed reminder means that this node's own probe of the member failed.
         if self.timers.is_armed(&Timer::Reminder(name.clone())) {
             self.udp_paths.note_unanswered(&name);
         }
@@ -192,8 +194,8 @@ impl Node {
         }
     }
 
-    /// Removes the leave event of a node that the application has not seen yet. Followed by an
-    /// announcement it means a move. Returns whether there was one.
+    /// Removes a node's undelivered leave event, because a leave followed by an alive message is
+    /// just an address change. Returns whether there was such an event.
     fn retract_left_event(&mut self, name: &str) -> bool {
         let is_left_event = |event: &Event| {
             matches!(event, Event::Left(member)
@@ -216,9 +218,9 @@ impl Node {
         }
     }
 
-    /// Repeats the accusation to a node that announces an incarnation already known here, while it
-    /// is suspect or worse. The node has restarted, and perhaps no peer has sent it the accusation.
-    /// Now it can refute.
+    /// Resends the suspect message to a node that is not alive here but announces an already known
+    /// incarnation. The node has restarted and may not know that it is suspected. Once told, it can
+    /// refute.
     pub(super) fn repeat_accusation(&mut self, now: Instant, name: &str) {
         let pause = self.config.gossip_interval * 5;
         let Some(entry) = self.table.find(name) else {
@@ -239,7 +241,7 @@ impl Node {
         self.counters.accusations_repeated += 1;
     }
 
-    /// Sends the accuser the announcement of this node before all other members.
+    /// Sends this node's alive message directly to the accuser, ahead of the gossip.
     fn send_refutation(&mut self, accuser: &str) {
         let us = &self.config.name;
         let to = self.table.find(accuser).filter(|entry| entry.name != *us);
@@ -249,10 +251,10 @@ impl Node {
         }
     }
 
-    /// Answers an accusation of this node that it has already refuted. The accuser has missed the
-    /// refutation, and its suspicion is still running. Go ignores such accusations. Here the
-    /// refutation is sent again to the accuser, and to the cluster, because an unknown accuser is
-    /// reachable only by gossip.
+    /// Responds to a suspect or dead message that this node has already refuted. The accuser has
+    /// missed the refutation, and its suspicion timer is still running. Go ignores such messages.
+    /// This implementation resends the refutation to the accuser and gossips it, since an unknown
+    /// accuser is only reachable by gossip.
     fn repeat_refutation(&mut self, now: Instant, accused: &str, accuser: &str) {
         if accused != self.config.name || accuser == accused || self.leaving {
             return;
@@ -337,7 +339,8 @@ impl Node {
         }
     }
 
-    /// Changes the suspicion of a member, if it has one, and follows its deadline.
+    /// Applies `change` to a member's suspicion, if any, and re-arms its timer for the new
+    /// deadline.
     pub(super) fn update_suspicion(&mut self, name: &str, change: impl FnOnce(&mut Suspicion)) {
         if let Some(entry) = self.table.find_mut(name)
             && let Some(suspicion) = &mut entry.suspicion
@@ -348,7 +351,7 @@ impl Node {
         }
     }
 
-    /// Whether only few members are silent at the same time.
+    /// Whether few enough members are unresponsive at once to declare one of them dead early.
     fn are_few_silent(&self, now: Instant) -> bool {
         let lately =
             |entry: &MemberEntry| now.saturating_duration_since(entry.state_change) < SILENT_WINDOW;
@@ -398,14 +401,14 @@ impl Node {
         self.counters.deaths_applied += 1;
         self.udp_paths.clear(&dead.node);
         if was_suspect {
-            // The reminders go on.
+            // Cancel only the suspicion timer: reminders continue after the death.
             self.timers.cancel(&Timer::Suspicion(dead.node.clone()));
         }
         self.members_version += 1;
         let name = dead.node.clone();
-        // A leave message has a single source. It must reach all members before they send the
-        // leaving one requests that it no longer serves. A death is detected by many members at the
-        // same time anyway.
+        // Send a leave at once: it has a single source, and must reach all members before they send
+        // requests to the leaving node. A death is detected by many members at the same time
+        // anyway.
         let urgency = if leaves {
             Urgency::Immediate
         } else {
@@ -416,9 +419,8 @@ impl Node {
         self.events.push_back(Event::Left(member));
     }
 
-    /// Whether an accusation is rejected because it could never be refuted: it accuses another node
-    /// at the highest incarnation. Such accusations by the local probing are applied, but not
-    /// gossiped.
+    /// Whether to reject a peer's report about another node because it has the maximum incarnation
+    /// and could never be refuted. Such reports from local probes are applied, but not gossiped.
     fn reject_irrefutable(
         &mut self,
         incarnation: u32,
@@ -462,7 +464,7 @@ impl Node {
         self.dead(now, dead, AccusationSource::Local);
     }
 
-    /// Refutes an accusation with a higher incarnation.
+    /// Refutes a suspect or dead message by announcing a higher incarnation.
     fn refute(&mut self, accused: u32) {
         if accused.saturating_sub(self.incarnation) > INCARNATION_GAP_MAX {
             self.counters.far_accusations += 1;

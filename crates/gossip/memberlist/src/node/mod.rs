@@ -1,11 +1,11 @@
 //! The protocol state machine: SWIM with the Lifeguard extensions, compatible with HashiCorp's
 //! memberlist and with the fork inside Go Sidecar.
 //!
-//! Inputs of a [`Node`] are datagrams, stream messages and time. Outputs are polled:
+//! A [`Node`] takes datagrams, stream messages and the time as input. Outputs are polled:
 //! [`Node::poll_transmit`], [`Node::poll_stream_request`], [`Node::poll_event`] and the next
 //! deadline, [`Node::poll_timeout`]. A node owns no socket, reads no clock and draws all randomness
-//! from its seed: equal inputs give equal outputs. The shell (`driver`, `sim`) handles the bytes of
-//! streams, connection deadlines and the application's state.
+//! from its seed, so equal inputs give equal outputs. The caller (`driver` or `sim`) handles the
+//! bytes of streams, connection deadlines and the application's state.
 //!
 //! Source of truth: `state.go`, `net.go`, `suspicion.go`, `awareness.go`, `queue.go` of
 //! hashicorp/memberlist. Comments in the code give the reason for each deliberate difference.
@@ -118,7 +118,7 @@ const REQUESTS_PER_DATAGRAM_MAX: usize = 4;
 /// Members that receive the leave message directly, besides the gossip.
 const LEAVE_TARGETS_MAX: usize = 8;
 
-/// Limit on the delay that one pause may add to the detection of a failure.
+/// Maximum delay that one stall of this process may add to failure detection.
 const POSTPONE_MAX: Duration = Duration::from_secs(10);
 
 /// A datagram to send, from the socket that is bound to the advertised port.
@@ -140,10 +140,11 @@ pub enum StreamRequest {
         to: SocketAddr,
         /// Whether this is an explicit join.
         join: bool,
-        /// Whether both full tables must be sent, even if the peer supports brief exchanges.
+        /// Whether both full tables must be sent, even if the peer supports exchanges without
+        /// tables.
         full: bool,
     },
-    /// Ping by stream. Report its progress before the deadline to [`Node::handle_tcp_ping`].
+    /// Send a TCP ping, and report its progress to [`Node::handle_tcp_ping`] before the deadline.
     Ping {
         /// Destination.
         to: SocketAddr,
@@ -200,8 +201,8 @@ pub enum Event {
         /// Address of the ignored node.
         claimed: SocketAddr,
     },
-    /// Another address announces the name of the local node and is under examination. An
-    /// [`Event::Conflict`] or an [`Event::Updated`] of the local node follows.
+    /// Another address claims the local node's name, and the conflict is being examined. An
+    /// [`Event::Conflict`] or an [`Event::Updated`] for the local node follows.
     Contested,
     /// A message from the application of another member.
     Message(Bytes),
@@ -238,7 +239,7 @@ pub struct Node {
     gossip_phase: Instant,
 
     table: MemberTable,
-    /// By name. Only nodes in the table have an entry.
+    /// Rate limits by node name. Only nodes in the table have an entry.
     rate_limits: BTreeMap<String, RateLimits>,
     /// Grows whenever [`Node::members`] may have changed.
     members_version: u64,
@@ -251,20 +252,20 @@ pub struct Node {
     seq_no: u32,
     probe: Option<Probe>,
     probe_tick_pending: bool,
-    /// Members to probe out of turn.
+    /// Members to probe next, outside the regular probe order.
     probe_next: VecDeque<String>,
     neighbours: Neighbours,
     relays: BTreeMap<u32, RelayedPing>,
     /// Latest round that only a relay has acknowledged: sequence number, target and address. A TCP
     /// ack may still arrive.
     relay_only_ack: Option<(u32, String, SocketAddr)>,
-    /// By name.
+    /// Address conflicts being examined, by node name.
     address_conflicts: BTreeMap<String, AddressConflict>,
 
     membership: TransmitQueue<String>,
     user: TransmitQueue<UserKey>,
     user_unnamed: u64,
-    /// Encoded broadcasts to send before the next gossip round, system ones in front.
+    /// Encoded broadcasts to send before the next gossip round, membership messages first.
     eager: VecDeque<EagerBroadcast>,
     /// Number of urgent broadcasts in `eager`, which are in front.
     eager_urgent: usize,
@@ -289,14 +290,14 @@ pub struct Node {
 }
 
 impl Node {
-    /// Starts a cluster of one. `config.port()` must be the port the shell has bound.
+    /// Starts a cluster of one. `config.port()` must be the port that the caller has bound.
     ///
     /// # Errors
     /// A setting out of range.
     pub fn new(mut config: Config, now: Instant) -> Result<Self, ConfigError> {
         config.validate()?;
         let packet_budget = config.udp_buffer_size - config.envelope().packet_overhead();
-        // A copy here would outlive a key that is removed later.
+        // Drop the keyring: a copy here would keep a key in memory after it is removed.
         config.keyring = None;
         let mut rng = Pcg64Mcg::seed_from_u64(config.seed);
         let mut node = Self {
@@ -387,8 +388,8 @@ impl Node {
         self.clock = self.clock.max(now);
     }
 
-    /// Processes a datagram. Returns the errors of unreadable parts for the shell to count and log;
-    /// all other parts have been processed.
+    /// Processes a datagram. Returns the errors of unreadable parts for the caller to count and
+    /// log; all other parts have been processed.
     pub fn handle_datagram(
         &mut self,
         now: Instant,
@@ -439,8 +440,8 @@ impl Node {
         }
     }
 
-    /// Fires due timers. The shell must first deliver every datagram and stream message that it has
-    /// already received: after a pause these include refutations.
+    /// Fires due timers. The caller must first deliver every datagram and stream message that it
+    /// has already received, because after a stall these may include refutations.
     pub fn handle_timeout(&mut self, now: Instant) {
         self.note_time(now);
         if let Some(due) = self.timers.next_but(&Timer::Gossip) {
@@ -497,7 +498,7 @@ impl Node {
         }
     }
 
-    /// Re-arms a periodic timer. It keeps its pace, but does not catch up after a pause.
+    /// Re-arms a periodic timer. The timer keeps its phase, but skips ticks missed during a stall.
     fn arm_next(&mut self, now: Instant, due: Instant, timer: Timer, interval: Duration) {
         let next = due + interval;
         let next = if next <= now { now + interval } else { next };
@@ -532,9 +533,9 @@ impl Node {
         self.timers.arm(Timer::Gossip, next);
     }
 
-    /// Recovers after the process was stopped or starved. Answers of silent members may still be
-    /// unread, so the running probe ends without a verdict, and suspects get the lost time back (up
-    /// to a bound).
+    /// Recovers after the process was stopped or starved of CPU. Responses may still be unread, so
+    /// the running probe is abandoned, and suspicion timeouts are extended by the lost time, up to
+    /// a limit.
     fn recover_from_pause(&mut self, now: Instant, late: Duration) {
         self.counters.late_wakeups += 1;
         if self.probe.is_some() {
@@ -643,7 +644,7 @@ impl Node {
         at.map(table::MemberEntry::member)
     }
 
-    /// State of the node at an address: the live one, or else one that was there.
+    /// Returns the live node at an address, or else a dead or left node that had it.
     pub fn known_at(&self, addr: SocketAddr) -> Option<Member> {
         self.member_at(addr).or_else(|| {
             let mut entries = self.table.iter();
@@ -662,7 +663,7 @@ impl Node {
         self.awareness.score()
     }
 
-    /// Announcements and accusations still to be transmitted.
+    /// Number of alive, suspect and dead messages still to be transmitted.
     pub fn membership_queue_len(&self) -> usize {
         self.membership.len()
     }

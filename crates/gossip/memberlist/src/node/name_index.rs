@@ -1,12 +1,13 @@
-//! Hash index from a name to its place in a list. It stores only places. The names stay in the
-//! list, and the caller looks them up by place. A changed list is indexed again.
+//! Hash index from a name to its position in a list. It stores only positions; the names stay in
+//! the list, where the caller looks them up. The index must be rebuilt when the list changes other
+//! than by appending.
 
 use std::hash::{BuildHasher, RandomState};
 use std::sync::Arc;
 
 use hashbrown::HashTable;
 
-/// Places by the hash of their names.
+/// List positions, hashed by the name at each position.
 #[derive(Debug, Clone, Default)]
 pub(super) struct NameIndex {
     /// Copies of an index share the table until they change.
@@ -18,22 +19,22 @@ pub(super) struct NameIndex {
 }
 
 impl NameIndex {
-    /// Returns the place of `name`, if the list contains it.
+    /// Returns the position of `name`, if the list contains it.
     pub(super) fn find<'a>(&self, name: &str, name_at: impl Fn(usize) -> &'a str) -> Option<usize> {
         let is_wanted = |place: &u32| name_at(*place as usize) == name;
         let place = self.places.find(self.keys.hash_one(name), is_wanted)?;
         Some(*place as usize)
     }
 
-    /// Adds the name at `last`, by which the list has grown.
+    /// Indexes the name that was just appended to the list at position `last`.
     pub(super) fn push<'a>(&mut self, last: usize, name_at: impl Fn(usize) -> &'a str) {
         let hash = |place: &u32| self.keys.hash_one(name_at(*place as usize));
-        // Lists are shorter, see `Config::members_max`.
+        // The cast is safe: `Config::members_max` bounds the list's length.
         let last = last as u32;
         Arc::make_mut(&mut self.places).insert_unique(hash(&last), last, hash);
     }
 
-    /// Indexes a changed list of this length.
+    /// Rebuilds the index for a list of this length.
     pub(super) fn rebuild<'a>(&mut self, length: usize, name_at: impl Fn(usize) -> &'a str) {
         self.places = Arc::new(HashTable::with_capacity(length));
         for place in 0..length {

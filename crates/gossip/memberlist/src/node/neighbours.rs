@@ -1,6 +1,6 @@
-//! The watch over neighbours. The live members form a ring by their names, and each watches the next one in addition to its
-//! rounds through the table. The time until a silent host is first missed is therefore about one interval at most, and not only
-//! on average.
+//! Neighbour monitoring. The live members form a ring ordered by name, and each watches the next
+//! one in addition to its regular probes. So an unresponsive host is first noticed within about one
+//! interval in the worst case, not just on average.
 //!
 //! A ping and its ack in each interval would be half of all idle traffic. So a member sends its watcher a heartbeat, and is
 //! probed only if that is late. A member that sends none is probed in each interval.
@@ -18,14 +18,15 @@ const HEARTBEAT_LATE_AFTER: f64 = 1.05;
 /// Names of the live members before and after this one in the ring.
 #[derive(Debug, Default)]
 pub(super) struct Neighbours {
-    /// Version of the table for which they were found.
+    /// The `members_version` for which the neighbours were computed.
     version: Option<u64>,
     watcher: Option<String>,
     watched: Option<String>,
 }
 
-/// A heartbeat is an ack without a ping, which other versions ignore. Its sequence number stands for the sender's name, since
-/// the address may have a new owner.
+/// Returns the sequence number of a node's heartbeats. A heartbeat is an unsolicited ack, which
+/// other versions ignore. The number identifies the sender by name, since its address may have a
+/// new owner.
 pub(super) fn heartbeat_number(name: &str) -> u32 {
     crc32fast::hash(name.as_bytes())
 }
@@ -37,7 +38,7 @@ impl Node {
             let us = &self.config.name;
             let live = self.table.iter().filter(|entry| entry.is_live());
             let others = live.map(|entry| &entry.name).filter(|name| *name != us);
-            // The ring begins after this member.
+            // Sort so that the ring starts right after this member.
             let places = others.map(|name| (name < us, name));
             self.neighbours = Neighbours {
                 version,
@@ -58,7 +59,8 @@ impl Node {
         }
     }
 
-    /// Sends a heartbeat, unless the watcher is a program that watches nobody.
+    /// Sends a heartbeat to this node's watcher, unless that is an implementation without neighbour
+    /// monitoring.
     pub(super) fn send_heartbeat(&mut self) {
         if let Some(name) = self.neighbours().watcher.clone()
             && let Some(watcher) = self.table.find(&name)

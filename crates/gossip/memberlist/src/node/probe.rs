@@ -1,6 +1,6 @@
-//! Failure detection. One probe round runs at a time: direct, then through relays and by TCP, after
-//! `probeNode` in `state.go` of hashicorp/memberlist. This module also answers and relays pings for
-//! the rounds of other members.
+//! Failure detection, based on `probeNode` in `state.go` of hashicorp/memberlist. One probe round
+//! runs at a time: first direct, then through relays and by TCP. This module also acknowledges and
+//! relays the pings of other members.
 //!
 //! A ping without an ack is repeated up to nine times within its round. Otherwise a lossy network
 //! creates suspects, and each is gossiped to all members.
@@ -19,31 +19,32 @@ use crate::wire::message::{
     Accusation, Ack, IndirectPing, Message, Nack, NodeState, Ping, RawIp, Source, socket_addr,
 };
 
-/// Protocol version from which a node answers pings on a stream.
+/// Lowest protocol version that supports TCP pings.
 const TCP_PING_VERSION: u8 = 3;
 /// Protocol version from which a relay sends nacks.
 const NACK_VERSION: u8 = 4;
 /// Share of the probe timeout after which a relay sends a nack for a silent target. Below 1 so that
 /// the nack arrives before the prober's deadline.
 const NACK_FRACTION: f64 = 0.8;
-/// Limit on pings per round, and the number of them sent before indirect probes. Go sends one.
-/// Where a third of all datagrams is lost, every second round then needs indirect probes, and one
-/// in 25 creates a suspect that is gossiped to all members. Ten pings and their acks are all lost
-/// in one round of a thousand. A member that answers at once receives one ping.
+/// Maximum number of pings per probe round; `DIRECT_PINGS` of them are sent before the indirect
+/// probes. Go sends one, so at one-third packet loss every second round needs indirect probes, and
+/// one in 25 creates a suspect that is gossiped to all members. With ten pings, only one round in a
+/// thousand gets no ack. A member that responds at once receives one ping.
 const PINGS_MAX: u32 = 10;
 const DIRECT_PINGS: u32 = 5;
-/// Limit on suspects that are reminded at the same time. If more are out of reach, the failure is
-/// local or a large one. The limit also bounds the datagrams that a table full of forged members
-/// can trigger.
+/// Maximum number of suspects that get reminders (repeated suspect messages) at once. If more are
+/// unreachable, the failure is local or widespread. The limit also bounds the datagrams that a
+/// table full of forged members can trigger.
 const REMINDED_MAX: usize = 4;
-/// Time for which reminders go on after a death. A member that returns later may not learn of its death before the next state
-/// exchange, as its own pings are answered. An outage of 8 s ends about 5 s after the death.
+/// How long reminders continue after a member is declared dead. A member that returns later may not
+/// learn of its death until the next state exchange, as its own pings are acknowledged. An outage
+/// of 8 s ends about 5 s after the death.
 const DEAD_REMINDED_FOR: Duration = Duration::from_secs(10);
-/// Reminders per probe interval while the silence of a host is tested. Each has a connection
-/// request, since TCP repeats a lost one only after a second.
+/// Reminders per probe interval while testing whether a host is unresponsive. Each makes a new
+/// connection attempt, since TCP retransmits a lost SYN only after a second.
 const SILENCE_TESTS: u32 = 5;
 
-/// Limit on members waiting to be probed out of turn.
+/// Maximum number of members queued for an extra probe.
 const PROBE_NEXT_MAX: usize = 4;
 
 /// The running probe round.
@@ -52,7 +53,7 @@ pub(super) struct Probe {
     pub(super) seq_no: u32,
     target: String,
     addr: SocketAddr,
-    /// Incarnation at the start of the round: a refutation since then must win.
+    /// The target's incarnation at the start of the round, so that a later refutation wins.
     incarnation: u32,
     started: Instant,
     deadline: Instant,
@@ -69,11 +70,12 @@ pub(super) struct Probe {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum TcpPing {
     NotSent,
-    /// The host has not answered the connection request: it is off, or cut off from the network.
+    /// The host has not responded to the connection attempt: it is powered off or cut off from the
+    /// network.
     Silent,
-    /// The host has accepted or refused the connection, so it runs.
+    /// The host has accepted or refused the connection, so it is up.
     Reached,
-    /// The node has answered.
+    /// The node has acknowledged the ping.
     Answered,
 }
 
@@ -83,7 +85,7 @@ pub enum TcpOutcome {
     /// The host has accepted or refused the connection, or the connection failed on this side. This
     /// is no sign that the host is off.
     Reached,
-    /// The matching ack has come.
+    /// The matching ack has arrived.
     Answered,
 }
 
@@ -115,9 +117,9 @@ impl Node {
         }
     }
 
-    /// Probes a member out of turn, after the current round. Such a round accuses only a silent
-    /// host. If only the agent was killed, it keeps the time to restart that it has without such
-    /// rounds.
+    /// Schedules an extra probe of a member after the current round. An extra probe only suspects a
+    /// host that does not respond to TCP at all, so an agent that was merely killed still has the
+    /// usual time to restart.
     pub(super) fn probe_soon(&mut self, now: Instant, target: String) {
         if !self.timers.is_armed(&Timer::ProbeTick) {
             // Failure detection is off.
@@ -146,7 +148,7 @@ impl Node {
         let deadline = now + self.awareness.scale(self.config.probe_interval);
         self.counters.probes_stretched += u64::from(self.awareness.score() > 0);
         self.timers.arm(Timer::ProbeDeadline, deadline);
-        // If only TCP answers, a timeout for the direct ack is pointless.
+        // If the member is only reachable by TCP, do not wait for a direct ack.
         let is_udp_closed = self.is_udp_closed(&target);
         let patience = if is_udp_closed {
             Duration::ZERO
@@ -180,8 +182,8 @@ impl Node {
         }
     }
 
-    /// Pings a member that is not alive in the table, and includes the accusation: only the member
-    /// itself can refute.
+    /// Pings a member that is not alive in the table, and includes a suspect message, since only
+    /// the member itself can refute it.
     pub(super) fn ping_suspect(&mut self, seq_no: u32, name: &str) {
         let Some(entry) = self.table.find(name) else {
             return;
@@ -220,7 +222,7 @@ impl Node {
         self.arm_ping_retry(now);
         let entry = self.table.find(&target);
         if entry.is_none_or(|entry| entry.state == NodeState::Alive) {
-            // Without broadcasts: those of the first ping may have arrived.
+            // Do not piggyback broadcasts again: those on the first ping may have arrived.
             let ping = self.encode_ping(seq_no, &target);
             self.send(to, &[ping], false);
         } else {
@@ -287,9 +289,9 @@ impl Node {
         }
     }
 
-    /// Records the progress of a TCP ping before its deadline. Without a report the host counts as
-    /// silent. A probe round still waits for a datagram, and this result counts only at its end,
-    /// unless UDP is known to be closed.
+    /// Records the progress of a TCP ping before its deadline. Without a report, the host counts as
+    /// unresponsive. Unless UDP is known to be blocked, the probe round keeps waiting for a UDP ack
+    /// and uses this result only at its end.
     pub fn handle_tcp_ping(&mut self, seq_no: u32, outcome: TcpOutcome) {
         if let Some(name) = self.tested_suspect(seq_no) {
             self.update_suspicion(&name, Suspicion::mark_running);
@@ -306,7 +308,7 @@ impl Node {
                 self.note_answer(self.clock, &target);
             }
             if outcome == TcpOutcome::Answered && self.is_udp_closed(&target) {
-                // An ack by datagram would have arrived earlier.
+                // End the round now: a UDP ack would have arrived earlier.
                 self.probe_deadline(self.clock);
             }
         } else if outcome == TcpOutcome::Answered
@@ -356,11 +358,11 @@ impl Node {
         self.resume_probing(now, probe.out_of_turn);
     }
 
-    /// Arms the next reminder of a suspect. Only the suspect can refute, and its suspicion may
-    /// expire before the local probe order reaches it again. A member that could not reach it
-    /// therefore repeats the accusation once per probe interval until the suspect is cleared. An
-    /// interruption shorter than the suspicion causes no false death, and after a slightly longer
-    /// one the member is back at once.
+    /// Arms the next reminder, a repeated suspect message, for a suspect. Only the suspect can
+    /// refute, and its suspicion may expire before the regular probe order reaches it again. So a
+    /// member that could not reach it repeats the message once per probe interval until the suspect
+    /// is cleared. An outage shorter than the suspicion timeout then causes no false death, and
+    /// after a slightly longer one the member is back at once.
     fn arm_reminder(&mut self, now: Instant, name: String) {
         let has_room = self.reminded().count() < REMINDED_MAX;
         let entry = self.table.find(&name);
@@ -400,7 +402,7 @@ impl Node {
         })
     }
 
-    /// Returns the suspect whose silence is tested by pings with this sequence number.
+    /// Returns the suspect whose host is being tested by TCP pings with this sequence number.
     fn tested_suspect(&self, seq_no: u32) -> Option<String> {
         let is_tested = |name: &&String| {
             let entry = self.table.find(name);
@@ -409,13 +411,14 @@ impl Node {
         self.reminded().find(is_tested).cloned()
     }
 
-    /// Only acks count as contact: they answer a ping by name, while other datagrams may come from a new owner of the address.
+    /// Records that a member has responded. Only acks count, because they respond to a ping by
+    /// name; other datagrams may come from a new owner of the address.
     pub(super) fn note_answer(&mut self, now: Instant, name: &str) {
         let Some(entry) = self.table.find_mut(name) else {
             return;
         };
         entry.last_answer = Some(now);
-        // The list of members has this time only for those that are not alive.
+        // The member list exposes this time only for members that are not alive.
         if entry.state != NodeState::Alive {
             self.members_version += 1;
         }
@@ -426,8 +429,8 @@ impl Node {
         self.counters.probe_micros += u64::try_from(took).unwrap_or(u64::MAX);
     }
 
-    /// Starts the next round. Rounds in turn and out of turn alternate while both are late, as when
-    /// all other members are gone.
+    /// Starts the next probe round. Regular and extra rounds alternate while both are overdue, for
+    /// example when all other members are gone.
     fn resume_probing(&mut self, now: Instant, out_of_turn: bool) {
         if out_of_turn && std::mem::take(&mut self.probe_tick_pending) {
             self.probe_tick(now);
@@ -442,7 +445,7 @@ impl Node {
         }
     }
 
-    /// Ends the round without a verdict.
+    /// Cancels the current and queued probe rounds without suspecting anyone.
     pub(super) fn abandon_probe(&mut self) {
         self.probe = None;
         self.probe_tick_pending = false;
@@ -616,7 +619,8 @@ impl Node {
     }
 }
 
-/// Whether a member is suspect or has just been declared dead, and has a higher incarnation left.
+/// Whether a member is suspect or was just declared dead, and can still raise its incarnation to
+/// refute that.
 fn may_refute(entry: &MemberEntry, now: Instant) -> bool {
     let is_accused = match entry.state {
         NodeState::Suspect => true,

@@ -1,6 +1,6 @@
-//! Broadcast queue. An entry leaves after a number of transmits, and those with the fewest are sent
-//! first, after `queue.go` of hashicorp/memberlist. A newer entry replaces an older one of the same
-//! key.
+//! Broadcast queue, based on `queue.go` of hashicorp/memberlist. Entries with the fewest transmits
+//! are sent first, and an entry is removed once it reaches the transmit limit. A newer entry
+//! replaces an older one with the same key.
 //!
 //! Among entries with equal transmit counts the sources take turns, which Go does not do: the first
 //! entry of every source precedes the second of any. A burst of one host therefore does not delay a
@@ -14,7 +14,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 
-/// Transmits after which an entry leaves: `mult × ⌈log10(members + 1)⌉`.
+/// Returns how often an entry is transmitted before it is removed: `mult × ⌈log10(members + 1)⌉`.
 pub(super) fn transmit_limit(mult: u32, members: usize) -> u32 {
     let nines = ((members + 1) as f64).log10().ceil() as u32;
     mult.saturating_mul(nines)
@@ -23,9 +23,9 @@ pub(super) fn transmit_limit(mult: u32, members: usize) -> u32 {
 /// Priority of an application's broadcast when the queue exceeds the available bandwidth.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Priority {
-    /// Origin of the message. Sources take turns.
+    /// Origin of the message. Sources are served round-robin.
     pub source: String,
-    /// Whether it precedes messages of the same turn that are not urgent.
+    /// Whether the message precedes non-urgent messages in the same round-robin slot.
     pub urgent: bool,
     /// Short form of the message, sufficient for receivers that have the previous message of this
     /// key. It is sent only to members that support lazy push, see
@@ -35,8 +35,8 @@ pub struct Priority {
     pub brief: Option<Bytes>,
 }
 
-/// Transmit count, turn of the source, and `true` for entries that are not urgent. The lowest is
-/// sent first.
+/// Priority class: transmit count, the source's round-robin slot, and `true` for non-urgent
+/// entries. The lowest class is sent first.
 type Class = (u32, u32, bool);
 
 /// Within a class the longest entry comes first, then the newest.
@@ -63,7 +63,7 @@ pub(super) struct TransmitQueue<K> {
     ranks: BTreeMap<K, Rank>,
     /// Entries taken and not yet put back. No entry is pushed or removed meanwhile.
     taken: Vec<(Rank, QueuedBroadcast<K>)>,
-    /// Number of entries of each source: urgent ones, and others.
+    /// Number of entries per source, as `[urgent, other]`.
     sources: BTreeMap<Arc<str>, [u32; 2]>,
     next_id: u64,
     bytes: usize,
@@ -94,8 +94,8 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         self.insert(entry, (0, 0, false));
     }
 
-    /// Like [`TransmitQueue::push`], for a message with the ID `message_id` that takes turns with other
-    /// sources.
+    /// Like [`TransmitQueue::push`], for an application message with the ID `message_id`. Sources
+    /// are served round-robin.
     pub(super) fn push_fair(
         &mut self,
         key: K,
@@ -140,7 +140,7 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         }
     }
 
-    /// Updates the counts of a source after an entry has left for good.
+    /// Decrements a source's entry count after one of its entries was removed.
     fn leave_source(&mut self, entry: &QueuedBroadcast<K>, (_, _, late): Class) {
         let Some(source) = &entry.source else { return };
         if let Some(counts) = self.sources.get_mut(source) {
@@ -179,10 +179,10 @@ impl<K: Ord + Clone + Debug> TransmitQueue<K> {
         }
     }
 
-    /// Takes entries into `free` bytes, at most `count`. Each costs `overhead` more than its
-    /// length. Taken entries are out of the queue until [`TransmitQueue::put_back`], so that one
-    /// gossip round does not send a message to the same members repeatedly. The flag marks entries
-    /// that are only for members with lazy push.
+    /// Takes up to `count` entries that fit into `free` bytes, each costing its length plus
+    /// `overhead`. Taken entries stay out of the queue until [`TransmitQueue::put_back`], so that
+    /// one gossip round does not send a message to the same members twice. The returned flag marks
+    /// entries that are only for members with lazy push.
     pub(super) fn take(
         &mut self,
         free: &mut usize,

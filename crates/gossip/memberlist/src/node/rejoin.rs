@@ -1,5 +1,5 @@
-//! Contact with failed members and with seeds, so that the parts of a cluster merge again after a
-//! partition of any length. Go memberlist never contacts a member again that it has reaped.
+//! Retries failed members and seeds, so that a cluster heals after a partition of any length. Go
+//! memberlist never contacts a member again once it has reaped it.
 //!
 //! Candidates are all dead members, reaped or not, for [`FAILED_TTL`], and the seeds that are not
 //! live members. In each interval about [`CONTACTS_PER_CANDIDATE`] members contact every candidate, regardless of
@@ -28,29 +28,29 @@ use crate::wire::message::{NodeState, Ping};
 const CONTACTS_PER_CANDIDATE: f64 = 3.0;
 /// Candidates that one member contacts in one interval, at most.
 const CONTACTS_PER_MEMBER_MAX: usize = 3;
-/// First pause while no other member is known. It doubles up to the interval.
+/// Initial retry backoff while no other member is known. Doubles up to the rejoin interval.
 const RETRY_DELAY_ALONE_MIN: Duration = Duration::from_secs(2);
-/// Time for a failed member to answer. Linux repeats a lost connection request after 1 s.
+/// Timeout for pinging a failed member. Linux retransmits a lost SYN after 1 s.
 const PING_TIMEOUT: Duration = Duration::from_secs(3);
-/// Seeds remembered.
+/// Maximum number of seeds.
 const SEEDS_MAX: usize = 256;
-/// Reaped members remembered, and for how long after their death.
+/// Maximum number of reaped members remembered, each for `FAILED_TTL` after its death.
 const FAILED_MAX: usize = 256;
 const FAILED_TTL: Duration = Duration::from_secs(3 * 24 * 60 * 60);
-/// A member that was alive at the end of an earlier run may have left since. Once another member is known it is
-/// remembered for this long.
+/// How long a member that was alive at the end of an earlier run is remembered once another member
+/// is known. Short, because it may have left since.
 const LIVE_TTL: Duration = Duration::from_secs(600);
 
 /// A lost member that may be found again.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Lost {
-    /// Its name. Only a node of this name is accepted at the address.
+    /// The member's name. Only a node with this name is accepted at the address.
     pub name: String,
     /// Its last address.
     pub addr: SocketAddr,
     /// Time since it failed or left; `None` if it was alive at the end of an earlier run.
     pub failed: Option<Duration>,
-    /// Whether it announced its leave. Then it is not contacted.
+    /// Whether the member left gracefully. If so, it is not contacted.
     pub has_left: bool,
 }
 
@@ -64,11 +64,11 @@ struct FailedMember {
     has_left: bool,
 }
 
-/// Addresses of lost parts of the cluster.
+/// The seeds and failed members through which lost parts of the cluster may be found again.
 #[derive(Debug, Default)]
 pub(super) struct Rejoin {
     pub(super) seeds: BTreeMap<SocketAddr, Seed>,
-    /// By name. None of them is in the table as a live member.
+    /// Lost members by name. None of them is a live member of the table.
     failed: BTreeMap<String, FailedMember>,
     /// Failed members pinged in the latest attempt, by sequence number.
     pinged: BTreeMap<u32, SocketAddr>,
@@ -96,7 +96,7 @@ impl Rejoin {
         };
     }
 
-    /// Remembers a member that has died or left `at` this time.
+    /// Remembers a member that died or left at the time `at`.
     pub(super) fn remember_loss(
         &mut self,
         name: &str,
@@ -122,7 +122,7 @@ impl Rejoin {
         self.failed.insert(name, failed);
         if self.failed.len() > FAILED_MAX {
             let failed = self.failed.iter();
-            // Members that left must not displace candidates.
+            // Evict members that left before failed ones, which are still retried.
             let oldest = failed.min_by_key(|(_, member)| (!member.has_left, member.until));
             if let Some(oldest) = oldest.map(|(name, _)| name.clone()) {
                 self.failed.remove(&oldest);
@@ -239,8 +239,8 @@ impl Node {
         others.filter(|entry| entry.is_live()).count()
     }
 
-    /// Sets the time of the next attempt. An earlier one stays: the application may repeat its seeds more often
-    /// than attempts are due, and must not put them off for ever.
+    /// Schedules the next rejoin attempt, unless an earlier one is scheduled. Otherwise an
+    /// application that sets its seeds frequently would postpone the attempts forever.
     pub(super) fn arm_rejoin(&mut self, now: Instant) {
         let interval = self.config.rejoin_interval;
         if interval.is_zero() {
@@ -279,7 +279,7 @@ impl Node {
         self.rejoin.expire(now);
         self.identity.outsiders.retain(|_, until| *until > now);
         let mut candidates = self.candidates();
-        // This member's share of the contacts; a fraction is the chance of one more.
+        // This member's share of the contacts. The fractional part is the probability of one more.
         let share =
             CONTACTS_PER_CANDIDATE * candidates.len() as f64 / (self.live_peers_len() + 1) as f64;
         let targets = (share + self.rng.random::<f64>()) as usize;
@@ -320,7 +320,8 @@ impl Node {
         }
     }
 
-    /// Exchanges states with a failed member that has answered. Returns whether this ack was expected.
+    /// Exchanges states with a failed member that has acknowledged a ping. Returns whether the ack
+    /// was expected.
     pub(super) fn handle_rejoin_ack(&mut self, seq_no: u32) -> bool {
         let Some(to) = self.rejoin.pinged.remove(&seq_no) else {
             return false;

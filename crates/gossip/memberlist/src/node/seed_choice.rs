@@ -1,6 +1,6 @@
-//! Choice of the cluster when a seed belongs to another one than this node.
+//! Chooses a cluster when a seed belongs to a different cluster than this node.
 //!
-//! A node follows its seeds. If they disagree, the first rule that decides counts:
+//! A node follows its seeds. If they disagree, these rules apply in order:
 //!
 //! 1. Seeds that have the same list of seeds as this node precede others, whose address may have been reused.
 //! 2. Among their clusters, one without other seeds wins, then the lowest identity. All these nodes choose alike.
@@ -23,25 +23,26 @@ use crate::wire::message::{Alive, NodeState, PushNode, socket_addr};
 /// Time for the other seeds to reply. Up to twice as much is added at random, so that two nodes that are each other's
 /// seeds do not swap their clusters.
 const CHOICE_DELAY: Duration = Duration::from_millis(400);
-/// Age up to which the reply of a seed leads to a move.
+/// Maximum age of a seed's reply that can still cause a move to its cluster.
 const REPLY_TTL: Duration = Duration::from_secs(3);
 
-/// Knowledge about the node at the address of a seed.
+/// What this node knows about the node at a seed address.
 #[derive(Debug, Default)]
 pub(super) struct Seed {
-    /// Its name: it may advertise another address.
+    /// The node's name, needed because it may advertise another address.
     name: Option<String>,
-    /// Hash of its seeds in its last reply, and when this node first saw it as a member.
+    /// Hash of the node's seed list in its last reply. `seeds_as_member` is the hash from when this
+    /// node first saw it as a member.
     seeds: Option<u32>,
     seeds_as_member: Option<u32>,
-    /// Cluster and time of its last reply, if that was another cluster.
+    /// Cluster and time of the node's last reply, if it came from another cluster.
     elsewhere: Option<(ClusterId, Instant)>,
 }
 
-/// Seeds in one cluster.
+/// Counts the seeds that belong to one cluster.
 #[derive(Debug, Default)]
 struct Votes {
-    /// Those with the same list of seeds as this node, and the others.
+    /// Number of seeds with the same seed list as this node. `others` counts the rest.
     alike: usize,
     others: usize,
     is_eligible: bool,
@@ -62,7 +63,7 @@ impl Node {
         missing.map(|(address, _)| *address)
     }
 
-    /// Whether the addresses of the configured seeds are known, and all are those of members.
+    /// Whether all configured seeds are resolved and are live members.
     pub(super) fn has_all_seeds(&self) -> bool {
         let has_none = self.identity.own.is_some_and(|own| own.seeds == 0);
         (has_none || !self.rejoin.seeds.is_empty()) && self.missing_seeds().next().is_none()
@@ -159,8 +160,9 @@ impl Node {
         }
     }
 
-    /// Returns to a larger cluster of which this node is the only seed. It has lost its state, and has founded a new
-    /// cluster before the old one found it. Otherwise all `members` would have to move.
+    /// Moves this node back to a larger cluster whose only seed it is. This happens when the node
+    /// lost its state and created a new cluster before the old one found it. Otherwise all
+    /// `members` would have to move instead.
     pub(super) fn yield_to_followers(&mut self, now: Instant, joiner: Membership, members: usize) {
         let own_address = SocketAddr::new(self.config.advertise, self.config.port());
         if let (Some(own), Some(theirs)) = (self.identity.own, joiner.cluster)

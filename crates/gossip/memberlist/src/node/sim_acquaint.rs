@@ -1,7 +1,6 @@
-//! Shortcuts for the simulation of large clusters: nodes share table rows in memory. A cluster
-//! starts complete, with the rows of all other members in every node as if it had known them for
-//! long, and state exchanges need no encoding. This is not part of the protocol, and no shell needs
-//! it.
+//! Shortcuts for simulating large clusters: nodes share table rows in memory. A cluster starts
+//! fully formed, as if every node had long known all others, and state exchanges need no encoding.
+//! This is not part of the protocol, and the driver does not use it.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};

@@ -1,5 +1,5 @@
-//! Read access to a node for the checkers of the simulator. It is not part of the protocol, and no
-//! shell needs it.
+//! Read access to a node for the simulator's checkers. This is not part of the protocol, and the
+//! driver does not use it.
 
 use std::net::SocketAddr;
 use std::time::Instant;
@@ -83,7 +83,7 @@ impl Node {
         others.any(|entry| entry.is_live())
     }
 
-    /// Returns a timer that is armed without a reason, or missing despite one.
+    /// Returns a timer that is armed but should not be, or should be armed but is not.
     pub(crate) fn inconsistent_timer(&self) -> Option<impl std::fmt::Debug> {
         let probing = self.probe.is_some();
         // No ping follows the last one of a round, and the arrival of requested messages cancels no timer.

@@ -43,7 +43,7 @@ fn parse(text: &str) -> Option<IpNet> {
     let Some((ip, bits)) = text.split_once('/') else {
         return Some(canonical(text.parse::<IpAddr>().ok()?.into()));
     };
-    // `parse` accepts a sign.
+    // `str::parse` would accept a leading `+`, so check for digits first.
     if !bits.bytes().all(|byte| byte.is_ascii_digit()) {
         return None;
     }

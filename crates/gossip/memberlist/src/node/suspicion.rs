@@ -1,32 +1,32 @@
 //! Suspicion timeout: the time that a suspect has to refute. It starts long and shrinks with every
-//! further accuser, after "Lifeguard" (Dadgar, Phillips, Currey) and `suspicion.go` of
+//! further accuser, following "Lifeguard" (Dadgar, Phillips, Currey) and `suspicion.go` of
 //! hashicorp/memberlist.
 //!
-//! If only the agent was killed, its host refuses TCP connections, and the full timeout of the
-//! original leaves time for a restart. A host that answers no connection request for another 1.9 s
-//! is dead as soon as four members have accused it, or all others in a smaller cluster. The
-//! exception is that more than a tenth of the members are silent at the same time: then the network
-//! has failed, and living hosts will be back.
+//! If only the agent was killed, its host refuses TCP connections, and the full timeout applies,
+//! leaving time for a restart. A host that stays *silent*, responding to no connection attempt for
+//! another 1.9 s, is declared dead as soon as four members have accused it, or all others in a
+//! smaller cluster. This shortcut is skipped if more than a tenth of the members are silent at
+//! once: then the network has failed, and the hosts will be back.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
-/// Shortest suspicion of a silent host, in probe intervals. Longer than the probe round in which
-/// other members confirm it. The next probe begins within one interval and takes another, so all
-/// members know of the death within four.
+/// Minimum suspicion timeout for an unresponsive host, in probe intervals. Longer than the probe
+/// round in which other members confirm the suspicion. The next probe begins within one interval
+/// and takes another, so all members know of the death within four.
 const SILENT_WAIT: f64 = 1.9;
 
 /// Shortest and longest timeout, and the number of confirmations between them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct SuspicionTimeouts {
-    /// Shortest timeout for a silent host.
+    /// Minimum timeout for a host that does not respond to TCP connection attempts.
     pub(super) silent: Duration,
     pub(super) min: Duration,
     pub(super) max: Duration,
     /// Number of confirmations that reduces the timeout to `min`.
     pub(super) confirmations_max: u32,
-    /// Number of confirmations that reduces the timeout of a silent host to `silent`. A member
-    /// that is cut off itself gets none.
+    /// Number of confirmations that reduces an unresponsive host's timeout to `silent`. An accuser
+    /// that is itself cut off gets no confirmations.
     pub(super) witnesses: u32,
 }
 
@@ -52,8 +52,8 @@ impl SuspicionTimeouts {
         }
     }
 
-    /// Returns the timeouts with no more witnesses than the `live` members have, besides the
-    /// suspect and its first accuser.
+    /// Caps `witnesses` at the number of `live` members other than the suspect and its first
+    /// accuser.
     pub(super) fn among(self, live: impl Iterator) -> Self {
         let witnesses = live.skip(2).take(self.witnesses as usize).count() as u32;
         Self { witnesses, ..self }
@@ -72,18 +72,18 @@ impl SuspicionTimeouts {
     }
 }
 
-/// Result of the local connection requests to the host of a suspect.
+/// Result of this node's TCP connection attempts to a suspect's host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Host {
     Untested,
-    /// It has answered none since the end of the round with this sequence number. The requests that
-    /// follow have the same number.
+    /// The host has not responded since the end of the probe round with this sequence number. Later
+    /// attempts reuse the number.
     Silent {
         since: Instant,
         seq_no: u32,
     },
-    /// It has answered one, or the network is at fault. Later silence does not count: it may be a
-    /// lost packet.
+    /// The host has responded once, or the network is at fault. Later silence is ignored, as it may
+    /// be packet loss.
     Running,
 }
 
@@ -93,7 +93,7 @@ pub(super) struct Suspicion {
     timeouts: SuspicionTimeouts,
     started: Instant,
     deadline: Instant,
-    /// The first accuser and those counted since, as many as are wanted.
+    /// The first accuser and the confirming ones, up to the wanted number of confirmations.
     accusers: BTreeSet<String>,
     confirmations: u32,
     host: Host,
@@ -124,8 +124,8 @@ impl Suspicion {
         early_deadline.min(self.deadline)
     }
 
-    /// Records that a local probe round found the host silent: it did not even refuse a TCP
-    /// connection, as a host does after its agent has ended.
+    /// Records that a local probe found the host unresponsive: it did not even refuse the TCP
+    /// connection, as it would if only its agent had exited.
     pub(super) fn mark_silent(&mut self, now: Instant, seq_no: u32) {
         if self.host == Host::Untested {
             self.host = Host::Silent { since: now, seq_no };
@@ -133,7 +133,8 @@ impl Suspicion {
         }
     }
 
-    /// Returns the sequence number for connection requests, while a silent host has time to answer.
+    /// Returns the sequence number for further TCP pings while an unresponsive host still has time
+    /// to respond; otherwise `None`.
     pub(super) fn silence_test(&self, now: Instant) -> Option<u32> {
         match self.host {
             Host::Silent { since, seq_no } if now < since + self.timeouts.silent => Some(seq_no),
@@ -155,7 +156,7 @@ impl Suspicion {
         now < self.deadline
     }
 
-    /// Records that the host runs, so that the suspect has until the regular deadline.
+    /// Records that the host is up, so the suspect has until the regular deadline.
     pub(super) fn mark_running(&mut self) {
         self.host = Host::Running;
         self.early_deadline = None;

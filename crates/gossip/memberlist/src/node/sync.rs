@@ -11,9 +11,9 @@ use crate::wire::message::{Accusation, NodeState, PushNode, PushPull, Versions, 
 /// Table size up to which every member exchanges states once per interval.
 const PUSH_PULL_SCALE_FROM: usize = 32;
 
-/// For this long after the start, or after a change of the local address, every state exchange
-/// re-announces this node. A peer that knows another address of it ignores it until that address
-/// has expired. Members with lazy push need none of this: they compare their tables.
+/// How long after startup or an address change every state exchange re-announces this node. A peer
+/// that knows the node at another address ignores it until that address has expired. Members with
+/// lazy push do not need this, because they compare their tables.
 const REANNOUNCE_DURATION: Duration = Duration::from_secs(300);
 
 /// A node speaks a version that another one does not support. Its state was not merged.
@@ -39,7 +39,8 @@ impl Node {
         self.push_pull_in(join, self.config.profile)
     }
 
-    /// Like [`Node::push_pull`], for a detached node. It has no other way to tell a leave from a death.
+    /// Like [`Node::push_pull`], for a detached peer that copies the table. Keeps the state *left*,
+    /// since that peer has no other way to tell a leave from a death.
     pub fn table_for_copy(&self) -> PushPull {
         self.push_pull_in(false, Profile::HashiCorp)
     }
@@ -74,7 +75,8 @@ impl Node {
     pub fn merge(&mut self, now: Instant, remote: PushPull, join: bool) -> Result<(), MergeError> {
         self.note_time(now);
         if self.is_detached {
-            // The sender is the first row of its table. The application tests the path to it.
+            // The sender is the first row of its table. Remember it, so that the application can
+            // test whether it is reachable.
             if let Some(sender) = remote.nodes.first() {
                 self.remember_stranger(now, sender, NodeState::Left);
             }

@@ -31,8 +31,9 @@ pub struct Member {
     pub state: NodeState,
     /// Protocol versions that it supports and speaks.
     pub versions: Versions,
-    /// Time of its last answer to a probe of the local node, directly or through a relay. `None` if it has never answered
-    /// one, and while it is alive: a list of members does not change with each answer.
+    /// Time of the member's last response to this node's probes, direct or relayed. `None` if it
+    /// has never responded, and also while it is alive, so that the member list does not change
+    /// with every ack.
     pub silent_since: Option<Instant>,
 }
 
@@ -55,18 +56,18 @@ pub(super) struct MemberEntry {
     pub(super) announcement: Arc<Announcement>,
     /// Time of the last change of `state`. Changes of metadata and incarnation do not affect it.
     pub(super) state_change: Instant,
-    /// Time of its last answer to a probe of the local node.
+    /// Time of the member's last response to this node's probes.
     pub(super) last_answer: Option<Instant>,
     pub(super) suspicion: Option<Box<Suspicion>>,
     pub(super) incarnation: u32,
     pub(super) state: NodeState,
 }
 
-/// Times that limit repeated messages about one node. Few nodes have any of them.
+/// Timestamps that rate-limit repeated messages about one node. Few nodes have any.
 #[derive(Debug, Default)]
 pub(super) struct RateLimits {
-    /// Time of the last answer to a stale announcement of this node with an accusation or, for the
-    /// local node, to a stale accusation with an announcement.
+    /// When this node last replied to a stale alive message with a suspect message or, in the local
+    /// node's entry, to a stale suspect or dead message with an alive message.
     pub(super) last_reply: Option<Instant>,
     /// Time of the last report of an address conflict.
     pub(super) last_conflict_event: Option<Instant>,
@@ -170,9 +171,9 @@ fn announcement(alive: Alive) -> Announcement {
 pub(super) struct MemberTable {
     /// In order of insertion.
     entries: Vec<MemberEntry>,
-    /// Index from a name to its place in `entries`.
+    /// Index from a name to its position in `entries`.
     name_index: NameIndex,
-    /// Places in `entries` in probe order, each once.
+    /// Indices into `entries`, in probe order.
     order: Vec<u32>,
     /// Position of the probe cycle in `order`.
     cursor: usize,
@@ -208,15 +209,15 @@ impl MemberTable {
         self.entries.iter().any(|entry| entry.addr() == addr)
     }
 
-    /// Adds an entry at a random place of the probe order, so that new members do not all wait for
-    /// the end of the cycle.
+    /// Adds an entry at a random position in the probe order, so that new members do not all wait
+    /// for the end of the cycle.
     pub(super) fn insert(&mut self, entry: MemberEntry, rng: &mut Pcg64Mcg) {
         debug_assert!(self.find(&entry.name).is_none());
         let last = self.entries.len();
         self.entries.push(entry);
         self.name_index
             .push(last, |at| self.entries[at].name.as_str());
-        // The table is always shorter, see `Config::members_max`.
+        // The cast is safe: `Config::members_max` bounds the table's length.
         self.order.push(last as u32);
         let place = rng.random_range(0..=last);
         self.order.swap(place, last);

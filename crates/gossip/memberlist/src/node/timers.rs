@@ -1,4 +1,5 @@
-//! Deadlines of a node, in a small ordered table instead of tasks. The shell needs only the earliest.
+//! A node's deadlines, kept in a small ordered table instead of tasks. The driver only needs the
+//! earliest.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Instant;
@@ -23,11 +24,11 @@ pub(super) enum Timer {
     RelayExpiry(u32),
     /// The suspicion has expired without a refutation: the member of this name is dead.
     Suspicion(String),
-    /// Repeat the accusation to the suspect of this name.
+    /// Resend the suspect message to the named member.
     Reminder(String),
-    /// The old address of the node of this name is due for another ping, or has not answered.
+    /// Ping the named node's disputed addresses again, or resolve the conflict.
     AddressConflict(String),
-    /// The time for accused members to answer has expired.
+    /// The time for accused members to refute has expired.
     ConflictChecks,
     /// The next gossip round is due. Armed only while broadcasts are queued.
     Gossip,
@@ -35,7 +36,7 @@ pub(super) enum Timer {
     RetryRequests,
     /// The next state exchange is due.
     PushPull,
-    /// The member of this name, which only TCP reaches, is due for the news since the last state exchange.
+    /// A delayed state exchange is due with the named member, which is only reachable by TCP.
     Exchange(String),
     /// Time to contact seeds and failed members again.
     Rejoin,
@@ -80,7 +81,7 @@ impl Timers {
         self.at.contains_key(timer)
     }
 
-    /// Returns the earliest deadline of all other timers.
+    /// Returns the earliest deadline of any timer except `but`.
     pub(super) fn next_but(&self, but: &Timer) -> Option<Instant> {
         let mut others = self.order.iter().filter(|(_, timer)| timer != but);
         others.next().map(|(at, _)| *at)

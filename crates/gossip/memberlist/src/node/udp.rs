@@ -1,4 +1,5 @@
-//! Gossip with members that answer TCP but never UDP, as behind a firewall that passes only TCP.
+//! Gossip with members that respond to TCP but never to UDP, for example behind a firewall that
+//! only allows TCP.
 //!
 //! Such a member counts as alive, but does not receive gossip. Each gossip datagram to it is
 //! therefore replaced by a state exchange, at most one per [`EXCHANGE_INTERVAL_MIN`]. Every kind of peer
@@ -11,21 +12,22 @@ use std::time::{Duration, Instant};
 
 use super::{Node, StreamRequest, timers::Timer};
 
-/// Consecutive probe rounds answered only by TCP, after which UDP counts as closed. Each has ten pings.
+/// Number of consecutive probe rounds, of ten pings each, in which only TCP succeeds before UDP
+/// counts as blocked.
 const TCP_ONLY_ROUNDS: u32 = 3;
 /// Minimum time between state exchanges with one member in place of gossip.
 const EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Limit on members that are under examination or found closed.
+/// Maximum number of members tracked as possibly or certainly unreachable by UDP.
 const PATHS_MAX: usize = 1024;
 
-/// A member that answers on its TCP port but not on its UDP port.
+/// A member that responds on its TCP port but not on its UDP port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct UdpClosed {
     /// Its name.
     pub name: String,
     /// Its address.
     pub addr: SocketAddr,
-    /// Whether datagrams from the member arrive here, so that only those to it are lost.
+    /// Whether datagrams from the member arrive here, meaning that UDP is blocked only towards it.
     pub is_heard: bool,
 }
 
@@ -44,7 +46,7 @@ impl UdpPath {
     }
 }
 
-/// Doubtful UDP paths, by member name.
+/// UDP paths that may be blocked, by member name.
 #[derive(Debug, Default)]
 pub(super) struct UdpPaths {
     paths: BTreeMap<String, UdpPath>,
@@ -78,13 +80,13 @@ impl UdpPaths {
 }
 
 impl Node {
-    /// Names of the members that have not answered a direct ping since the last call, although they run: a relay has answered
-    /// for them, or they have refuted the suspicion.
+    /// Returns and clears the names of members that missed a direct ping although they are up, as
+    /// shown by a relayed ack or a refutation.
     pub fn take_unanswered(&mut self) -> BTreeSet<String> {
         std::mem::take(&mut self.udp_paths.unanswered)
     }
 
-    /// Members that only TCP reaches, ordered by name.
+    /// Members that are reachable only by TCP, ordered by name.
     pub fn udp_closed(&self) -> Vec<UdpClosed> {
         let closed = self
             .udp_paths
@@ -104,7 +106,7 @@ impl Node {
         self.udp_paths.version
     }
 
-    /// Whether only TCP reaches this member.
+    /// Whether the named member is reachable only by TCP.
     pub(super) fn is_udp_closed(&self, name: &str) -> bool {
         self.udp_paths
             .paths
@@ -112,8 +114,8 @@ impl Node {
             .is_some_and(UdpPath::is_closed)
     }
 
-    /// Handles a probe round that only TCP has answered: exchanges states, as gossip may have been
-    /// lost, too. The round is repeated at once until it is certain that UDP is closed.
+    /// Handles a probe round in which only the TCP ping succeeded. Exchanges states, as gossip may
+    /// have been lost too, and probes again at once until it is certain that UDP is blocked.
     pub(super) fn handle_tcp_only_answer(&mut self, now: Instant, name: String, addr: SocketAddr) {
         let udp = &mut self.udp_paths;
         if udp.paths.len() >= PATHS_MAX && !udp.paths.contains_key(&name) {
@@ -141,8 +143,9 @@ impl Node {
         self.exchange_for_gossip(now, &name);
     }
 
-    /// Exchanges states with a member that only TCP reaches. Shortly after an exchange, the next one is delayed: the news
-    /// may have left the queue of broadcasts by then.
+    /// Exchanges states with a member that is reachable only by TCP. An exchange that comes too
+    /// soon after the last one is delayed rather than skipped, since the update may leave the
+    /// broadcast queue in the meantime.
     pub(super) fn exchange_for_gossip(&mut self, now: Instant, name: &str) {
         let Some(path) = self.udp_paths.paths.get_mut(name) else {
             return;

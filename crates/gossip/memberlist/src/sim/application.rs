@@ -1,4 +1,4 @@
-//! Interface between a simulated node and its application, in the role of a real agent.
+//! Interface between a simulated node and its application, which plays the role of a real agent.
 
 use std::time::Instant;
 
@@ -6,7 +6,7 @@ use bytes::Bytes;
 
 use crate::node::{Event, Member, Node, StreamRequest};
 
-/// An application. All times are those of the clock of its own host.
+/// An application on a simulated host. All times come from that host's clock.
 pub trait Application {
     /// Handles an event of the node. Broadcasts go into `node`; requests for connections are returned.
     fn handle_event(&mut self, now: Instant, event: Event, node: &mut Node) -> Vec<StreamRequest>;
@@ -44,7 +44,7 @@ pub trait Application {
         None
     }
 
-    /// Returns the application after a restart of its host, without its memory.
+    /// Returns the application as it is after a restart, with its in-memory state lost.
     #[must_use]
     fn restarted(&self, now: Instant) -> Self;
 }

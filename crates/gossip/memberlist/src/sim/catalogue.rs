@@ -1,6 +1,6 @@
-//! A minimal application on top of the gossip: records, of which the newest of each key wins. It
-//! shows whether a record of one host reaches all others. A damaged record is detected and ignored,
-//! as by a decoder of real records.
+//! A minimal application on top of gossip: keyed records, where the newest version of each key
+//! wins. It shows whether one host's record reaches all others. Like a real decoder, it detects and
+//! ignores damaged records.
 
 use std::collections::BTreeMap;
 use std::time::Instant;
@@ -60,7 +60,7 @@ impl Catalogue {
             .collect()
     }
 
-    /// Stamp of the newest record of a key.
+    /// Returns the version of the newest record with this key.
     pub fn stamp(&self, key: &str) -> Option<u64> {
         self.records.get(key).copied()
     }

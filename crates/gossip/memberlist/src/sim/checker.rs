@@ -63,7 +63,7 @@ pub struct Violation {
     pub detail: String,
 }
 
-/// Temporary demands of the scenario.
+/// Extra invariants that a scenario can enable temporarily.
 #[derive(Debug, Clone, Default)]
 pub struct Rules {
     /// Whether any suspicion is a violation.
@@ -121,7 +121,7 @@ pub struct Checker {
     genuine: BTreeMap<String, u32>,
     /// Whether datagrams are damaged in transit, so that their contents may match no real announcement.
     damaged: bool,
-    /// Current demands of the scenario.
+    /// The extra invariants currently enabled.
     pub rules: Rules,
     /// The first violated invariant.
     pub violation: Option<Violation>,
@@ -171,7 +171,7 @@ impl Checker {
         }
     }
 
-    /// Records that a running host has this name, although a second host of the same name has stopped.
+    /// Marks a name as still running after a second host with the same name has stopped.
     pub fn runs(&mut self, name: &str) {
         self.running.insert(name.to_owned(), true);
     }
@@ -283,7 +283,8 @@ impl Checker {
             let detail = format!("{} pings a suspect without the accusation", view.name);
             return self.fail("P4 refutation", now, detail);
         }
-        // A damaged name may share the address of the real one.
+        // Skip this on a network that corrupts datagrams: a corrupted name may share the real
+        // node's address.
         if step == Step::Timeout && !probing && !eager && !self.damaged {
             // The state must be the same as before this step, not only since the round.
             let state = node

@@ -69,7 +69,7 @@ impl Faults {
     /// Draws a one-way delay.
     pub(super) fn delay(&self, rng: &mut Pcg64Mcg) -> Duration {
         let above = self.latency_mean.saturating_sub(self.latency_min);
-        // Keeps zero away from the logarithm.
+        // Subtracting from 1 avoids taking the logarithm of zero.
         let share = -(1.0 - rng.random::<f64>()).ln();
         (self.latency_min + above.mul_f64(share)).min(self.latency_max)
     }
@@ -95,10 +95,11 @@ impl Faults {
 /// Time for which a firewall passes the replies to a datagram, as in Linux.
 const REPLY_WINDOW: Duration = Duration::from_secs(30);
 
-/// An obstacle to new connections in one direction between two hosts. Connections in the other direction work.
+/// A firewall that blocks new connections in one direction between two hosts. Connections in the
+/// other direction work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Firewall {
-    /// A rule for the destination port. It also drops all datagrams, since replies have that port, too.
+    /// Blocks the destination port. This also drops all datagrams, since replies use that port too.
     Stateless,
     /// Datagrams pass for a while after one in the other direction.
     Stateful,
@@ -184,7 +185,8 @@ impl Links {
         }
     }
 
-    /// Lets the replies to a datagram pass. Returns the firewall on their way.
+    /// Opens the firewall on the return path for replies to a datagram. Returns that firewall, if
+    /// any.
     pub(super) fn expect_replies(
         &mut self,
         from: HostId,

@@ -75,7 +75,7 @@ const COMPRESS: Fields = &[("Algo", Number(0)), ("Buf", Bytes(usize::MAX))];
 pub fn decode_datagram(datagram: &[u8], config: &Config) -> Result<Vec<Message>> {
     let content = check_datagram(datagram, &config.cluster_name)?;
     let packet = decode_packet(&content, &config.cluster_filter());
-    // Permitted by the format, but no node has a reason to send them.
+    // The format permits these messages, but no node has a reason to send them.
     let unexpected = packet.messages.iter().find(|message| match message {
         Message::Ping(ping) => ping.node.is_empty() || ping.source.is_some(),
         Message::IndirectPing(request) => request.port == 0 || request.source.is_some(),

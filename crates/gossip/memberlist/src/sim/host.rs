@@ -19,7 +19,7 @@ pub(super) const HANDLED_BEFORE_TIMERS: usize = 64;
 pub(super) enum ExchangeData {
     /// The encoded stream: complete, truncated or empty.
     Encoded(Bytes),
-    /// While measuring: the rows themselves, and the application's state.
+    /// In measuring mode: the unencoded table rows, and the application's state.
     Rows(Vec<SharedRow>, Bytes),
 }
 
@@ -131,11 +131,12 @@ pub(super) struct Host<A> {
     pub(super) clock: Clock,
     /// Time of the next scheduled wake-up of this host.
     pub(super) wakeup: Option<Duration>,
-    /// Until then the host neither reads nor acts: it is frozen, or busy with a datagram.
+    /// Until this time the host neither reads nor acts, because it is frozen or busy with a
+    /// datagram.
     pub(super) busy_until: Duration,
-    /// Until then the host is frozen. Timers that were due meanwhile fire late.
+    /// Until this time the host is frozen. Timers that were due meanwhile fire late.
     pub(super) frozen_until: Duration,
-    /// Until then the host acts but does not read.
+    /// Until this time the host runs its timers but reads no messages.
     pub(super) reads_paused_until: Duration,
     /// Processing time of a datagram.
     pub(super) handling: Duration,

@@ -1,9 +1,9 @@
 //! A deterministic simulator: many real nodes on a virtual network in one thread, with virtual time
 //! and all randomness drawn from one seed.
 //!
-//! Datagrams and streams are real bytes and pass the real codec. Connections, buffers and deadlines
-//! of the real shell are not modelled; they belong to the driver. Time jumps to the next event, so
-//! that a minute of a small cluster takes milliseconds.
+//! Datagrams and streams are real bytes and pass through the real codec. The driver's connections,
+//! buffers and deadlines are not modelled. Time jumps to the next event, so a minute of a small
+//! cluster takes milliseconds.
 //!
 //! [`Network`] runs a sequence of events, and its [`Checker`] checks named invariants throughout.
 //! The same seed gives the same run, bit for bit. The scenarios that draw complete runs from a seed

@@ -218,14 +218,15 @@ impl<A: Application> Network<A> {
         self.act(id, Step::Api, |_, _| ());
     }
 
-    /// Sets the processing time of a datagram to `handling` and the length of the inbox to `inbox_max`.
+    /// Sets a host's processing time per datagram to `handling`, and its inbox capacity to
+    /// `inbox_max`.
     pub fn set_processor(&mut self, id: HostId, handling: Duration, inbox_max: usize) {
         let host = &mut self.hosts[id];
         (host.handling, host.inbox_max) = (handling, inbox_max.clamp(1, INBOX_MAX));
         self.tally.slowdowns += u64::from(!handling.is_zero());
     }
 
-    /// Resets the processor to an ordinary one.
+    /// Restores a host's default processing time and inbox capacity.
     pub fn reset_processor(&mut self, id: HostId) {
         self.set_processor(id, Duration::ZERO, INBOX_MAX);
     }
@@ -277,7 +278,7 @@ impl<A: Application> Network<A> {
         self.link_mut(from, to).datagrams_cut_until = until;
     }
 
-    /// Puts a firewall on the way from one host to the other.
+    /// Adds a firewall for traffic from one host to the other.
     pub fn block(&mut self, from: HostId, to: HostId, firewall: Firewall) {
         self.link_mut(from, to).firewall = Some(firewall);
     }
@@ -456,7 +457,8 @@ impl<A: Application> Network<A> {
         tally
     }
 
-    /// Returns the counters of the network itself, for the events that only its user knows.
+    /// Gives access to the network's own counters, so that the caller can count events that only it
+    /// knows of.
     pub fn tally_mut(&mut self) -> &mut Tally {
         &mut self.tally
     }
@@ -471,7 +473,7 @@ impl<A: Application> Network<A> {
         self.checker.as_deref()
     }
 
-    /// Like [`Network::checker`], for changes.
+    /// Like [`Network::checker`], but mutable.
     pub fn checker_mut(&mut self) -> Option<&mut Checker> {
         self.checker.as_deref_mut()
     }
@@ -543,7 +545,7 @@ impl<A: Application> Network<A> {
         loop {
             let arrival = self.in_flight.first_key_value().map(|((at, _), _)| *at);
             let wakeup = self.wakeups.first().map(|(at, _)| *at);
-            // Messages that have arrived are read before timers fire, as in the real shell.
+            // Read arrived messages before firing timers, as the real driver does.
             let (next, arrives) = match (arrival, wakeup) {
                 (Some(arrival), Some(wakeup)) => (arrival.min(wakeup), arrival <= wakeup),
                 (Some(arrival), None) => (arrival, true),

@@ -67,7 +67,7 @@ tally! {
         astray,
         /// State exchanges completed.
         exchanges,
-        /// Sides of state exchanges written without a table.
+        /// State exchange messages sent without a table.
         brief_sides,
         /// State exchanges started because the tables differed.
         tables_exchanged,
@@ -100,9 +100,9 @@ tally! {
         writes,
         /// Datagrams with as many parts as the fork can read.
         fullest_compounds,
-        /// Gossip datagrams to members held suspect.
+        /// Gossip datagrams sent to members considered suspect.
         gossip_to_suspects,
-        /// Gossip datagrams to members held dead.
+        /// Gossip datagrams sent to members considered dead.
         gossip_to_dead,
         /// Pings sent to a member by relays.
         pings_relayed,
@@ -120,11 +120,11 @@ tally! {
         probes_succeeded,
         /// Pings repeated within a round.
         pings_repeated,
-        /// Rounds in which only the stream answered.
+        /// Probe rounds in which only the TCP ping succeeded.
         probes_answered_by_tcp_only,
         /// Members found to be reachable only by TCP.
         udp_closed,
-        /// Rounds without an answer.
+        /// Probe rounds without any response.
         probes_failed,
         /// Members that became suspect.
         suspicions,
@@ -132,21 +132,21 @@ tally! {
         deaths_declared,
         /// Suspicions that ended early because the host was silent.
         silent_deaths,
-        /// Accusations that the accused nodes refuted.
+        /// Suspect or dead messages that the accused nodes refuted.
         refutations,
-        /// Accusations repeated to a restarted member.
+        /// Suspect messages resent to a restarted member.
         accusations_repeated,
         /// Members contacted directly because a table listed them as dead.
         accused_asked,
-        /// Those of them that answered.
+        /// Directly contacted members that refuted the report in time.
         accused_answered,
-        /// Accusations answered although already refuted.
+        /// Already refuted suspect or dead messages that got another refutation.
         old_accusations_answered,
-        /// Accusations repeated to suspects.
+        /// Suspect messages resent to suspects.
         suspects_reminded,
         /// Announcements of a name from a second address.
         conflicts,
-        /// Irrefutable accusations that were rejected.
+        /// Suspect or dead messages rejected because they could never be refuted.
         irrefutable_refused,
         /// Acks and nacks that no request was waiting for.
         acks_unknown,

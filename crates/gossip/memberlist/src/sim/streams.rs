@@ -348,12 +348,12 @@ impl<A: Application> Network<A> {
     }
 }
 
-/// Position in a state exchange, with the data that the message depends on.
+/// A host's role in a state exchange, with the data that its message depends on.
 #[derive(Clone, Copy)]
 enum ExchangeRole<'a> {
-    /// Opening message to this address. Both tables are sent if it is `full`.
+    /// Sends the first message to `to`. With `full`, both sides send their tables.
     Initiator { to: SocketAddr, full: bool },
-    /// Reply to this state. It arrived without a table if it is `brief`.
+    /// Replies to the state `theirs`. `brief` means that it arrived without a table.
     Responder { theirs: &'a Bytes, brief: bool },
 }
 

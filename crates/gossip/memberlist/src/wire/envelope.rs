@@ -28,18 +28,18 @@ pub(super) const STREAM_HEADER_BYTES: usize = 5;
 /// Block size of the padding of version 0, in bytes.
 const BLOCK_BYTES: usize = 16;
 
-/// Layers around sent messages, and the layers expected around received ones.
+/// The label and encryption that are added to sent messages and expected on received ones.
 #[derive(Debug, Clone)]
 pub struct Envelope {
-    /// Separates clusters on one network against accidents, not against attacks. Empty for none,
-    /// the only value that Go Sidecar and HashiCorp before 0.3 understand. At most
+    /// Keeps clusters on one network from mixing by accident; it is no defence against attacks.
+    /// Empty for none, the only value that Go Sidecar and HashiCorp before 0.3 understand. At most
     /// [`LABEL_BYTES_MAX`] bytes.
     pub label: Arc<str>,
     /// Keys; `None` sends and accepts plaintext only.
     pub keyring: Option<Arc<Keyring>>,
-    /// With keys: reject plaintext.
+    /// Whether to reject plaintext, if there are keys.
     pub verify_incoming: bool,
-    /// With keys: encrypt sent messages.
+    /// Whether to encrypt sent messages, if there are keys.
     pub verify_outgoing: bool,
 }
 
@@ -55,7 +55,7 @@ impl Default for Envelope {
     }
 }
 
-/// Protection of a received stream.
+/// Whether a received stream was encrypted, and with which key.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Protection {
     /// Plaintext.
@@ -90,7 +90,7 @@ pub enum SealError {
 /// Version of an envelope, its first byte.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Version {
-    /// Plaintext padded to whole blocks. Read only.
+    /// Plaintext padded to whole blocks. Accepted, but never written.
     Padded = 0,
     /// Plaintext without padding.
     Bare = 1,
@@ -115,7 +115,7 @@ impl Envelope {
     ///
     /// # Errors
     ///
-    /// Another label, or an envelope that does not open; the datagram is lost.
+    /// If the label differs or decryption fails. The datagram is dropped.
     pub fn open_packet<'a>(&self, datagram: &'a [u8]) -> Result<Cow<'a, [u8]>, WireError> {
         if datagram.is_empty() {
             return Ok(Cow::Borrowed(datagram));
@@ -139,7 +139,7 @@ impl Envelope {
         }
     }
 
-    /// Returns the datagram around `message`, which must not be empty.
+    /// Adds the label and encryption to `message`, which must not be empty.
     ///
     /// # Errors
     ///
@@ -204,7 +204,8 @@ impl Envelope {
         Ok(out)
     }
 
-    /// Returns the envelope for the answer to a stream: a peer that has missed a change of the keys can still read it.
+    /// Returns the envelope for replying to a stream. It uses the request's key, so that a peer
+    /// that has missed a key change can still read the reply.
     #[must_use]
     pub fn answering(self, request: &Protection) -> Self {
         match request {
@@ -256,7 +257,7 @@ impl Envelope {
         }
     }
 
-    // === Pieces ===
+    // === Helpers ===
 
     /// Returns the key to encrypt with, if sent messages are encrypted.
     fn sealing(&self) -> Option<&Key> {
@@ -385,13 +386,14 @@ fn too_short(actual: usize, version: Version) -> EncryptionProblem {
     EncryptionProblem::TooShort { actual, expected }
 }
 
-/// Whether this cannot be a plaintext message although it begins like a ping: a ping is a map.
+/// Whether a datagram is certainly encrypted: its first byte could be a ping's type, but no msgpack
+/// map follows.
 fn is_surely_sealed(datagram: &[u8]) -> bool {
     let is_map = |marker| matches!(marker, 0x80..=0x8f | 0xde | 0xdf);
     datagram.len() >= ENVELOPE_BYTES && matches!(datagram, [0 | 1, marker, ..] if !is_map(*marker))
 }
 
-/// Whether input that does not open looks like an unencrypted message. This affects only counters
+/// Whether input that failed to decrypt looks like a plaintext message. This affects only counters
 /// and log messages.
 fn looks_plain(datagram: &[u8]) -> bool {
     match datagram {

@@ -14,10 +14,10 @@ use zeroize::Zeroizing;
 
 use super::limits::KEYS_MAX;
 
-/// Bytes of a nonce.
+/// Length of a nonce, in bytes.
 pub const NONCE_BYTES: usize = 12;
 
-/// Bytes of a tag.
+/// Length of an AES-GCM authentication tag, in bytes.
 pub(super) const TAG_BYTES: usize = 16;
 
 /// A number that must never be used twice with the same key. Draw it at random.

@@ -8,10 +8,10 @@
 /// Total size that all compressed parts of one datagram may inflate to, in bytes.
 pub const DECOMPRESSED_PACKET_BYTES_MAX: usize = 128 * 1024;
 
-/// Messages read from one datagram, valid and invalid ones; the rest is dropped.
+/// Maximum number of messages read from one datagram, valid or not. The rest is dropped.
 pub const MESSAGES_PER_PACKET_MAX: usize = 255;
 
-/// Containers (compound, compress) around a message.
+/// Maximum nesting depth of containers (compound, compress) around a message.
 pub const CONTAINER_DEPTH_MAX: usize = 3;
 
 /// Maximum number of messages and errors of one datagram. Beyond [`MESSAGES_PER_PACKET_MAX`], one error reports the excess,
@@ -23,50 +23,50 @@ pub const RESULTS_PER_PACKET_MAX: usize = MESSAGES_PER_PACKET_MAX + 1 + CONTAINE
 /// more.
 pub const COMPOUND_PARTS_MAX: usize = 127;
 
-/// Bytes of one part of a compound: its length is a `u16`.
+/// Maximum size of one part of a compound message, whose length is a `u16`.
 pub const COMPOUND_PART_BYTES_MAX: usize = 65_535;
 
 /// Size that a stream message may inflate to, in bytes.
 pub const DECOMPRESSED_STREAM_BYTES_MAX: usize = 40 * 1024 * 1024;
 
-/// Bytes of an encrypted message on a stream, from its version to its tag.
+/// Maximum size of an encrypted stream message, from its version byte to its tag.
 pub const SEALED_STREAM_BYTES_MAX: usize = 20 * 1024 * 1024;
 
-/// Bytes of a label.
+/// Maximum length of a label, in bytes.
 pub const LABEL_BYTES_MAX: usize = 255;
 
-/// Keys in a keyring.
+/// Maximum number of keys in a keyring.
 pub const KEYS_MAX: usize = 16;
 
-/// Bytes read from one stream.
+/// Maximum number of bytes read from one stream.
 pub const STREAM_BYTES_MAX: usize = 40 * 1024 * 1024;
 
-/// Entries of a push/pull table. Their number is also limited by the bytes present, see
+/// Maximum number of entries in a push/pull table. The bytes present also limit it; see
 /// [`PUSH_NODE_BYTES_MIN`].
 pub const PUSH_NODES_MAX: usize = 65_536;
 
 /// Minimum size of a valid entry of a push/pull table, in bytes.
 pub const PUSH_NODE_BYTES_MIN: usize = 20;
 
-/// Bytes of application state in a push/pull.
+/// Maximum size of the application state in a push/pull, in bytes.
 pub const USER_STATE_BYTES_MAX: usize = 20 * 1024 * 1024;
 
-/// Bytes of one application message on a stream.
+/// Maximum size of one application message on a stream, in bytes.
 pub const USER_MESSAGE_BYTES_MAX: usize = 1024 * 1024;
 
-/// Bytes of a node name, and of every other field that contains one.
+/// Maximum length of a node name in any field, in bytes.
 pub const NAME_BYTES_MAX: usize = 255;
 
-/// Bytes of a node's metadata.
+/// Maximum size of a node's metadata, in bytes.
 pub const META_BYTES_MAX: usize = 512;
 
-/// Bytes of an ack's payload.
+/// Maximum size of an ack's payload, in bytes.
 pub const ACK_PAYLOAD_BYTES_MAX: usize = 512;
 
-/// Bytes of the text in an error reply.
+/// Maximum length of the text in an error reply, in bytes.
 pub const ERROR_TEXT_BYTES_MAX: usize = 4096;
 
-/// Nesting depth of maps and arrays in the value of a msgpack field.
+/// Maximum nesting depth of maps and arrays in the value of a msgpack field.
 pub const MSGPACK_DEPTH_MAX: usize = 16;
 
 // The complete table and state of a node must fit into the stream that carries them.

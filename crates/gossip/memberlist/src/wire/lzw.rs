@@ -67,7 +67,7 @@ impl Compressor {
     }
 }
 
-/// The memory is not shared: a clone starts without any.
+/// A clone starts with fresh, empty buffers.
 impl Clone for Compressor {
     fn clone(&self) -> Self {
         Self::default()

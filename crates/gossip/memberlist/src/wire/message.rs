@@ -125,7 +125,7 @@ pub struct IndirectPing<Name = String> {
     pub source: Option<Source<Name>>,
 }
 
-/// Answer to a probe (type 2).
+/// Response to a ping (type 2).
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ack<Octets = Bytes> {
     /// Sequence number of the answered request.

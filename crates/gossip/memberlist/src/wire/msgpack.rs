@@ -55,7 +55,8 @@ pub(super) fn read_structure<'a>(
         Err(_) => Err(MsgpackProblem::Truncated),
     }?;
     let mut values = rmp_serde::Deserializer::from_read_ref(input);
-    // The library rejects the level that it is given. It counts an extension as a level, too.
+    // Add 1, because `rmp-serde` rejects the depth that it is given. It also counts an extension as
+    // a level.
     values.set_max_depth(MSGPACK_DEPTH_MAX + 1);
     for _ in 0..fields {
         match values.deserialize_any(ValueVisitor).map_err(problem)? {
@@ -266,7 +267,8 @@ impl Writer<'_> {
         self
     }
 
-    /// Writes the shortest form, also for Go's signed fields: every generation reads it.
+    /// Writes an integer in its shortest form, even for Go's signed fields. Every memberlist
+    /// version accepts that.
     pub(super) fn unsigned(&mut self, key: &str, value: u64) -> &mut Self {
         self.raw(key.as_bytes());
         // Writing to a vector cannot fail.

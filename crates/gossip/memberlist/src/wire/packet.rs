@@ -101,7 +101,7 @@ impl<Take: FnMut(MessageRef<'_>)> Opener<'_, Take> {
     /// `depth` is the number of containers around `message`.
     fn open(&mut self, message: &[u8], depth: usize, compressed: bool) {
         if self.taken == MESSAGES_PER_PACKET_MAX {
-            // Reported once: from here on `taken` exceeds the maximum.
+            // Report this only once: `fail` raises `taken` above the maximum.
             self.fail(WireError::TooManyMessages);
         }
         if self.taken > MESSAGES_PER_PACKET_MAX {
@@ -249,8 +249,8 @@ pub(super) fn compress(message: &[u8]) -> Vec<u8> {
     out
 }
 
-/// Packets up to this size cannot become shorter: the bytes left beside the header hold no more
-/// nine-bit codes than 21 bytes need, even if all of these are equal.
+/// Packets up to this size cannot shrink when compressed: after the compression header, too few
+/// bytes remain for the nine-bit LZW codes, even if all input bytes are equal.
 const INCOMPRESSIBLE_BYTES: usize = 22;
 
 /// Packs encoded messages into one datagram.

@@ -41,10 +41,10 @@ pub struct StreamDecoder {
     filter: ClusterFilter,
     envelope: Envelope,
     buffer: Vec<u8>,
-    /// Key of the envelope of which the buffer holds the complete content.
+    /// The key that decrypted the stream, once the buffer holds the complete plaintext.
     opened: Option<Key>,
     stage: Stage,
-    /// Minimum length of the buffer for the next step.
+    /// Minimum buffer length before decoding can continue.
     needed: usize,
     entries: SkippedEntries,
 }
@@ -126,9 +126,9 @@ impl StreamDecoder {
         }))
     }
 
-    /// Returns the number of bytes missing before the next step of a compressed or encrypted
-    /// message. That step may open the message, which takes long. `None` when no such message is
-    /// being read.
+    /// Returns how many bytes are missing before the next decoding step of a compressed or
+    /// encrypted message. That step may decrypt or decompress it, which is slow. `None` if no such
+    /// message is being read.
     pub fn missing_to_open(&self) -> Option<usize> {
         match self.stage {
             Stage::Sealed(_) | Stage::Compressed(_) => {
@@ -140,7 +140,7 @@ impl StreamDecoder {
         }
     }
 
-    /// Returns the protection of the message that was read.
+    /// Returns whether the message that was read was encrypted, and with which key.
     pub fn protection(&self) -> Protection {
         self.opened
             .clone()
@@ -324,7 +324,7 @@ impl Reader {
         }
     }
 
-    /// `input` is the message so far, from its type byte.
+    /// Continues reading. `input` is the whole message so far, starting at its type byte.
     fn read(
         &mut self,
         input: &[u8],
@@ -388,7 +388,8 @@ impl Reader {
         }
     }
 
-    /// Returns the message if it consists of its head alone; otherwise sets the following part.
+    /// Parses the message's first structure. Returns the message if that is all of it; otherwise
+    /// advances to the next part.
     fn read_head(
         &mut self,
         type_id: u8,

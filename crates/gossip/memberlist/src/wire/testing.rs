@@ -45,7 +45,7 @@ pub(crate) fn mapped(last: u8) -> RawIp {
     RawIp::V16([0, 0, 0, 0, 0, 0, 0, 0, 0, 0, 0xff, 0xff, 10, 0, 0, last])
 }
 
-/// Announcement of `n{id}` at 10.0.0.`id`.
+/// Returns an alive message for `n{id}` at 10.0.0.`id`.
 pub(crate) fn alive(id: u8, incarnation: u32) -> Alive {
     alive_at(&format!("n{id}"), address(id), incarnation)
 }
@@ -149,8 +149,8 @@ pub(crate) fn table(join: bool, nodes: Vec<PushNode>, state: impl Into<Bytes>) -
     }
 }
 
-/// Encodes a message of the cluster "default", also an irrefutable accusation, which the encoder
-/// refuses to write.
+/// Encodes a message for the cluster "default". Unlike the real encoder, also writes suspect and
+/// dead messages at the maximum incarnation.
 pub(crate) fn encode(message: &Message) -> Vec<u8> {
     let mut message = message.clone();
     if let Message::Suspect(accusation) | Message::Dead(accusation) = &mut message

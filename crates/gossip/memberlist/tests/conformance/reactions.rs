@@ -78,7 +78,7 @@ async fn each_invalid_stream_is_closed_and_counted() {
     }
     assert_eq!(a.stats().streams_failed, rows.len() as u64);
     assert_eq!(a.stats().node.merges_refused, 1);
-    // All of their memory is released: a long state is accepted.
+    // The failed streams have released their memory, so a long state is accepted.
     let long = exchange(false, vec![], vec![1; MIB]);
     assert_ne!(ask(1, &a, &long).await, b"");
 }

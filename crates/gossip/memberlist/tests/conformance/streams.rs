@@ -79,7 +79,7 @@ async fn another_cluster_gets_no_reply_and_is_not_merged() {
         assert_eq!(ask(1, &a, request).await, b"");
     }
     counted(&a, &[("cluster", 2)]).await;
-    // The same applies when this node is the initiator.
+    // The other cluster is also rejected when this node initiates the exchange.
     let (outcome, _) = join_script(&a, named.clone()).await;
     assert_eq!((outcome.contacted, outcome.errors.len()), (0, 1));
     assert!(outcome.errors[0].1.reason.contains("other"), "{outcome:?}");

@@ -1,18 +1,18 @@
-//! Small input that would become large: compressed, or only declared.
+//! Small input that would become large: compression bombs, and huge declared lengths.
 
 use std::time::Instant;
 
 use crate::support::*;
 
-/// Number of bombs that keeps a test both conclusive and short.
+/// Number of compression bombs; enough to be conclusive while keeping the test short.
 const BOMBS: u8 = 30;
 
-/// Compressed messages are opened on blocking threads: on a connection's own task they would occupy
-/// a thread that answers pings.
+/// Compressed messages must be inflated on blocking threads. On the connection's own task they
+/// would occupy a thread that acknowledges pings.
 #[tokio::test]
 #[ignore = "asserts a wall-clock time; tests/run runs it"]
 async fn compression_bombs_do_not_delay_acks() {
-    // The bombs are opened one after the other, in a slow build: none may time out meanwhile.
+    // The bombs are inflated one at a time in a slow build, and none may time out meanwhile.
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = 2 * PATIENCE).await;
     let peer = socket().await;
     let bomb = bomb(41 * MIB);
@@ -100,8 +100,8 @@ async fn queued_messages_are_charged_at_inflated_size() {
     counted(&a, &[("stream_budget", 1)]).await;
 }
 
-/// The declared number of values may still arrive, one byte each: only the timeout shows that they
-/// do not.
+/// The declared values could still arrive, at one byte each, so only the timeout ends these
+/// streams.
 #[tokio::test]
 async fn declared_value_counts_reserve_no_memory() {
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = 1000 * MS).await;

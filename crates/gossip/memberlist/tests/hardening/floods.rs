@@ -81,7 +81,7 @@ async fn received_datagrams_of_a_flood_are_counted_once() {
 async fn slow_application_loses_only_counted_messages() {
     let (a, mut events_rx) = start_a(|config| config.handoff_queue_depth = 16).await;
     flood(&a, &[b"\x08flood"], 1000).await;
-    // One place is taken by the event that the member itself has joined.
+    // One slot in the channel is taken by the member's own join event.
     until("counted", || a.stats().messages_dropped == 1000 - 15).await;
     // Acks and membership events are not lost.
     let (b, _b_events_rx) = start(loopback("b")).await;

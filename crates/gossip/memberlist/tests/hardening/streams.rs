@@ -28,7 +28,7 @@ async fn slow_senders_are_closed_at_the_deadline() {
     let timeout = 2 * SECOND;
     let (a, _events_rx) = start_a(|config| config.tcp_timeout = timeout).await;
     let begun = Instant::now();
-    // The last one is longer than the part that is opened immediately.
+    // The last sender's message is too long to be decoded inline.
     let compressed = [&b"\x09\x81\xa3Buf\xda\xff\xff"[..], &[0; 1000]].concat();
     let entries = structure(
         6,
@@ -61,7 +61,7 @@ fn noise(bytes: u64) -> Bytes {
     (0..bytes).map(byte).collect()
 }
 
-/// Messages that are opened outside of the connection's own task arrive as well.
+/// Long messages, which are decoded on a blocking thread, also arrive.
 #[tokio::test]
 async fn long_states_are_exchanged_in_every_envelope() {
     let state = Arc::new(State(noise(200_000)));

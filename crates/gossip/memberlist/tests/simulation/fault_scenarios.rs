@@ -57,7 +57,8 @@ pub(super) enum FaultScenario {
     ShortPartition,
     /// A partition after which both sides have reaped each other.
     LongPartition,
-    /// The same after all seeds have left, while every host keeps trying to reach them.
+    /// Like `LongPartition`, but after all seeds have left, while every host keeps trying to reach
+    /// them.
     RetiredSeeds,
     /// A record reaches all members by gossip.
     Dissemination,
@@ -67,7 +68,7 @@ pub(super) enum FaultScenario {
     NameConflict,
     /// Irrefutable accusations, and one that is hard to refute.
     Irrefutable,
-    /// An unknown sender sends requests. Each receives its single correct answer.
+    /// An unknown sender sends pings and relay requests. Each gets exactly the correct response.
     RelayRequests,
 }
 

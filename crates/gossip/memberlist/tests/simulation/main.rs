@@ -1,7 +1,7 @@
-//! Runs bands of seeds through the simulator. [`Scenario`] draws a complete run from its seed: a
-//! cluster with its settings, a phase of chaos, a calm phase, and fault scenarios with bounds. The
-//! same seed gives the same run, bit for bit, so a seed is a bug report. `memberlist::sim` lists
-//! the properties.
+//! Runs a range of seeds (a *band*) through the simulator. [`Scenario`] derives a complete run from
+//! its seed: a cluster with its settings, a chaos phase, a calm phase, and fault scenarios with
+//! time bounds. The same seed gives the same run, bit for bit, so a seed is a bug report.
+//! `memberlist::sim` lists the properties.
 //!
 //! | module | responsibility |
 //! | --- | --- |
@@ -29,10 +29,10 @@ use memberlist::sim::Tally;
 use self::fault_scenarios::FaultScenario;
 use self::scenario::{Report, Scenario};
 
-/// Number of seeds in the band of a plain `cargo test`, and of the full suite.
+/// Number of seeds that a plain `cargo test` runs. The full suite runs `FULL_BAND`.
 const BAND: u64 = 3;
 const FULL_BAND: u64 = 18;
-/// With at least this many seeds, every kind of fault must occur in the band.
+/// With at least this many seeds, every kind of fault must occur in some run.
 const BAND_MIN: u64 = 36;
 
 fn number(variable: &str) -> Option<u64> {

@@ -47,7 +47,7 @@ pub(super) struct Options {
     pub(super) chaos: Duration,
     /// Mean time between actions of the nemesis.
     pub(super) fault_interval: Duration,
-    /// Faults that it may inject.
+    /// Faults that the nemesis may inject.
     pub(super) fault_kinds: FaultKinds,
     /// Network faults during the chaos phase.
     pub(super) faults: Faults,

@@ -43,7 +43,7 @@ pub(super) struct Scenario {
 /// Result of a run.
 #[derive(Debug, Clone)]
 pub(super) struct Report {
-    /// Its seed.
+    /// The seed of the run.
     pub(super) seed: u64,
     /// Options drawn from the seed.
     pub(super) options: Options,
@@ -119,7 +119,7 @@ pub(super) struct ScenarioRun {
     /// Hosts that have left and are still up, with the time of their departure.
     pub(super) left: BTreeMap<HostId, Duration>,
     stamp: u64,
-    /// Records with an author that has been up ever since: key to author, its generation, and stamp.
+    /// The latest write of each record key, as (author, author's generation, version).
     written: BTreeMap<String, (HostId, u64, u64)>,
     log: Vec<String>,
 }
@@ -388,8 +388,8 @@ impl ScenarioRun {
         }
     }
 
-    /// Writes a new record of a host's application, with `padding` additional bytes. Returns the
-    /// stamp of the record.
+    /// Writes a new record in a host's application, with `padding` additional bytes. Returns the
+    /// record's version.
     pub(super) fn write(&mut self, id: HostId, key: &str, padding: usize) -> u64 {
         self.stamp += 1;
         let record = Catalogue::record(key, self.stamp, padding);

@@ -19,7 +19,7 @@ pub(super) const RECEIVED_KIB: usize = BUDGET_KIB - DECODING_KIB;
 pub(super) struct Reservation(OwnedSemaphorePermit);
 
 impl Reservation {
-    /// Creates a reservation without memory.
+    /// Creates an empty reservation.
     pub(super) fn new(budget: &Arc<Semaphore>) -> Self {
         let nothing = budget.clone().try_acquire_many_owned(0);
         Self(nothing.expect("invariant: the budget is never closed"))

@@ -11,7 +11,7 @@ use crate::wire::{SealError, WireError, error::EncryptionProblem};
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error("{reason}")]
 pub struct JoinError {
-    /// The cause, for decisions.
+    /// Machine-readable cause.
     pub kind: JoinErrorKind,
     /// Human-readable description.
     pub reason: String,
@@ -24,15 +24,15 @@ pub enum JoinErrorKind {
     Unreachable,
     /// The host accepted the connection, and reset it.
     Reset,
-    /// The peer did not answer in time.
+    /// The peer did not respond in time.
     Timeout,
-    /// The peer closed the connection without an answer.
+    /// The peer closed the connection without responding.
     NoAnswer,
-    /// The peer answered with an error.
+    /// The peer responded with an error.
     Refused,
-    /// No key of this node decrypts the answer, or it has none.
+    /// This node has no key that decrypts the response.
     Encryption,
-    /// The answer should have been encrypted.
+    /// The response should have been encrypted.
     Plaintext,
     /// The peer has another label.
     Label,
@@ -40,11 +40,11 @@ pub enum JoinErrorKind {
     ClusterName,
     /// The peer belongs to another cluster of the same name.
     OtherCluster,
-    /// The answer is unreadable, or does not fit the request.
+    /// The response is unreadable, or does not match the request.
     Malformed,
-    /// The application has not asked, since the peer does not know the request.
+    /// The application did not send the request, because the peer does not support it.
     Unsupported,
-    /// This node could not send the request or use the answer, for example because it is busy.
+    /// This node could not send the request or use the response, for example because it is busy.
     Local,
 }
 
@@ -107,9 +107,9 @@ pub(in crate::driver) enum StreamError {
 }
 
 impl StreamError {
-    /// Whether the host has neither accepted nor refused a connection request. `HostUnreachable` comes from the
-    /// local system, if the host did not answer its ARP or neighbour request, or from a router for the same
-    /// reason.
+    /// Whether the host neither accepted nor refused the connection. `HostUnreachable` counts,
+    /// because the local system or a router reports it when the host does not respond to ARP or
+    /// neighbour discovery.
     pub(in crate::driver) fn is_silence(&self) -> bool {
         match self {
             Self::Connect(error) => matches!(
@@ -153,7 +153,7 @@ impl StreamError {
         }
     }
 
-    /// Returns the stable name of its counter.
+    /// Returns the stable name under which this error is counted.
     pub(in crate::driver) fn label(&self) -> &'static str {
         match self {
             Self::Connect(_) | Self::Io(_) => "stream_io",

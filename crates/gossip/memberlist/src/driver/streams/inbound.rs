@@ -1,4 +1,4 @@
-//! Incoming connections: reads and answers one request each.
+//! Incoming connections: reads one request from each and responds to it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -32,8 +32,8 @@ impl Streams {
         }
     }
 
-    /// Whether a member with keys has asked this node, which has none, a secret question. Both can communicate in plain
-    /// text otherwise.
+    /// Whether the error only means that a member sent an encrypted query to this node, which has
+    /// no keys. The two can still communicate in plain text.
     async fn is_about_keys(&self, error: &StreamError, peer: SocketAddr) -> bool {
         let problem = WireError::Encryption(EncryptionProblem::NotConfigured);
         if !matches!(error, StreamError::Wire(error) if *error == problem) {
@@ -94,7 +94,8 @@ impl Streams {
                 let hold = self.delegate.hold(&remote.user_state);
                 let is_fetch = hold.is_some();
                 if let Some(hold) = hold {
-                    // Many detached nodes may share an address, and must not use up its limit.
+                    // Release the permit before waiting: many detached nodes may share an address
+                    // and would use up its connection limit.
                     drop(turn);
                     let request = remote.user_state.clone();
                     let is_banned = move |core: &mut CoreTask, _| core.node.is_banned(&request);
@@ -149,7 +150,8 @@ impl Streams {
         protection: Protection,
         is_fetch: bool,
     ) -> Result<(), StreamError> {
-        // The table of a detached node still leads a joining one to the cluster.
+        // A detached node still responds to joins, because its table leads the joining node to the
+        // cluster.
         let needs_member =
             !remote.join && !self.delegate.is_answered_when_detached(&remote.user_state);
         if needs_member && self.core.call(|core, _| core.node.is_detached()).await? {

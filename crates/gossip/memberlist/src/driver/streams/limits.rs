@@ -1,6 +1,7 @@
-//! Acceptance of incoming connections, with limits in total and per address. Connections over a
-//! limit are closed before anything is read. On a shared port, TLS connections go to the application
-//! first: they must not use up the limits of gossip. Its other connections go there, too, but within those limits.
+//! Accepts incoming connections, with limits in total and per address. Connections over a limit are
+//! closed before anything is read. On a shared port, TLS connections are handed to the application
+//! without counting against these limits. The application's other connections are handed over too,
+//! but do count.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
@@ -18,17 +19,20 @@ use crate::driver::sockets;
 /// Maximum number of incoming connections, in total and per address.
 pub(super) const INBOUND_MAX: usize = 256;
 const INBOUND_PER_ADDRESS_MAX: usize = 16;
-/// Maximum number of connections on a shared port that wait for their first byte, and the time for it. Others count as gossip.
+/// Maximum number of connections on a shared port that may wait `FIRST_BYTE_TIMEOUT` for their
+/// first byte. A connection that sends nothing in time is treated as gossip.
 const SILENT_MAX: usize = 512;
 const FIRST_BYTE_TIMEOUT: Duration = Duration::from_secs(2);
-/// First byte of a TLS connection. No gossip stream begins with it: that is a message type or a label's mark.
+/// First byte of a TLS connection. No gossip stream starts with it, since those start with a
+/// message type or the label marker.
 const TLS_HANDSHAKE: u8 = 0x16;
 /// First byte of an [`AppConnection`]. No gossip stream begins with it either.
 pub const APP_CONNECTION_MARK: u8 = b'S';
-/// Pause after a failed accept, doubled each time up to one second.
+/// Initial backoff after a failed accept. Doubles each time, up to one second.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(5);
 
-/// Receivers of the connections that are no gossip. A connection that finds its receiver full is closed.
+/// Channels that hand non-gossip connections to the application. A connection is closed if its
+/// channel is full.
 #[derive(Debug, Clone)]
 pub struct Entrances {
     /// Receives the connections that begin with a TLS handshake, unread.
@@ -37,16 +41,18 @@ pub struct Entrances {
     pub connections_tx: mpsc::Sender<AppConnection>,
 }
 
-/// Connection in a protocol of the application.
+/// A connection that speaks one of the application's own protocols.
 #[derive(Debug)]
 pub struct AppConnection {
     /// The connection.
     pub stream: TcpStream,
-    /// Its share of the limits. The application drops it once it trusts the peer.
+    /// Counts the connection against the inbound limits. The application drops it once it trusts
+    /// the peer.
     pub turn: Turn,
 }
 
-/// Share of one connection in the limits on incoming connections, released when dropped.
+/// A permit for one incoming connection under the total and per-address limits. Released when
+/// dropped.
 #[derive(Debug)]
 pub struct Turn {
     _total: OwnedSemaphorePermit,
@@ -132,7 +138,8 @@ pub(in crate::driver) async fn accept(
     }
 }
 
-/// Returns the first byte of a connection, or 0 if none arrives in time. Without a `turn`, it has only a moment.
+/// Peeks at a connection's first byte; returns 0 if none arrives in time. Without the permit
+/// `turn`, it waits only briefly.
 async fn first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u8 {
     let patience = turn.as_ref().map_or(ACCEPT_PAUSE, |_| FIRST_BYTE_TIMEOUT);
     let mut first = [0];
@@ -142,7 +149,8 @@ async fn first_byte(stream: &TcpStream, turn: Option<OwnedSemaphorePermit>) -> u
 }
 
 impl Streams {
-    /// Gives a connection to the application. Without one, or without room for it, it counts as refused.
+    /// Hands a connection to the application. Counts it as refused if it is `None` or the channel
+    /// is full.
     fn pass_on<T>(&self, receiver_tx: &mpsc::Sender<T>, connection: Option<T>) {
         let is_taken =
             connection.is_some_and(|connection| receiver_tx.try_send(connection).is_ok());
@@ -151,7 +159,8 @@ impl Streams {
         }
     }
 
-    /// Returns the work for a gossip connection, or closes it if it is over a limit.
+    /// Returns the future that serves a gossip connection, or closes the connection if it is over a
+    /// limit.
     fn serve_admitted(
         self: &Arc<Self>,
         stream: TcpStream,

@@ -15,8 +15,8 @@ use crate::node::{StreamRequest, TcpOutcome};
 use crate::wire::message::{Ping, PushPull, StreamMessage};
 use crate::wire::{Envelope, Protection, StreamSide};
 
-/// Time for the connection of a fetch, after which another member is the better choice. Linux repeats a lost connection request
-/// after 1 s.
+/// Connect timeout for a fetch, after which it is better to try another member. Linux retransmits a
+/// lost SYN after 1 s.
 const FETCH_CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 impl Streams {
@@ -84,7 +84,7 @@ impl Streams {
         if to == self.config.bind || to == own_address {
             return Err(StreamError::Ourselves);
         }
-        // A detached node merges nothing, but a join tells it the state and the cluster of a seed.
+        // A detached node merges nothing, but still joins to learn a seed's state and cluster.
         if is_detached && !join {
             return Ok(());
         }
@@ -112,8 +112,8 @@ impl Streams {
         self.merge(remote, join, reserved).await
     }
 
-    /// Sends a query to the application of a node. The answer is not merged. With `is_secret`, question and answer are
-    /// encrypted even if other messages are not.
+    /// Sends a query to a node's application. The response is not merged. With `is_secret`, the
+    /// query and the response are encrypted even if other messages are not.
     pub(in crate::driver) async fn query(
         &self,
         to: SocketAddr,

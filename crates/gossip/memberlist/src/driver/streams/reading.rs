@@ -62,7 +62,7 @@ impl DecodeLimiter {
 /// A received message.
 pub(super) struct Received {
     pub(super) message: StreamMessage,
-    /// Its memory.
+    /// The message's share of the memory budget.
     pub(super) reserved: Reservation,
     pub(super) protection: Protection,
 }
@@ -111,7 +111,7 @@ impl Streams {
         self.read_in(stream, side, self.security.envelope()).await
     }
 
-    /// Like [`Self::read`], for a message in another envelope than the current one.
+    /// Like [`Self::read`], but uses the given `envelope` instead of the current one.
     pub(super) async fn read_in(
         &self,
         stream: &mut TcpStream,

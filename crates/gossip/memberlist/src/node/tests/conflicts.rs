@@ -69,7 +69,7 @@ fn node_moves_when_its_old_address_is_silent() {
             }
             other => panic!("{other:?}"),
         }
-        // In this order and in one datagram, so that peers see no gap.
+        // Both messages must be in one datagram and in this order, so that peers see no gap.
         let announcement = [dead("n2", 5, "n2"), Message::Alive(claim(incarnation))];
         assert_eq!(sent_to_n3(&mut bench), announcement);
     }
@@ -119,7 +119,7 @@ fn announced_move_is_accepted() {
         matches!(&events[..], [Event::Updated(member)] if member.addr == address(ELSEWHERE)),
         "no gap: {events:?}"
     );
-    // The examination that has already begun has no effect.
+    // The conflict check that is already running has no effect.
     bench.pass(2000 * MS);
     assert_eq!(bench.events(), []);
 }
@@ -153,10 +153,10 @@ fn former_own_address_is_replaced() {
 
 #[test]
 fn both_nodes_of_one_name_report_the_conflict() {
-    // The second node: every table lists the first.
+    // The second node learns of the conflict from any table, which lists the first.
     let mut second = Bench::quiet();
     second.merge(vec![table_entry(us_at(ELSEWHERE, 9), NodeState::Alive)]);
-    // The first node: peers forward the announcement of the second.
+    // The first node learns of it when peers forward the second node's alive message.
     let mut first = Bench::quiet();
     first.announce(us_at(ELSEWHERE, 9));
     for mut bench in [first, second] {

@@ -20,7 +20,8 @@ fn among_with(count: u8, probe_interval: Duration) -> Bench {
     bench
 }
 
-/// Receivers and incarnations of accusations that `us` sends alone in a datagram.
+/// Returns the receiver and incarnation of each suspect message that `us` sends alone in a
+/// datagram.
 fn direct_accusations(bench: &mut Bench) -> Vec<(SocketAddr, u32)> {
     let mut accusations = Vec::new();
     for (to, parts) in bench.transmits() {

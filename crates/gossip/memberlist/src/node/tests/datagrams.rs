@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A node that gossips in rounds alone, without compression.
+/// Returns a node that sends broadcasts only in gossip rounds, without compression.
 fn gossiping(members: u8, change: impl FnOnce(&mut Config)) -> Bench {
     Bench::gossiping(members, |config| {
         config.eager_bytes_per_interval = 0;
@@ -69,7 +69,7 @@ fn checksums_go_only_to_peers_that_verify_them() {
     let mut heads: Vec<_> = sent.iter().map(|sent| (sent.to, sent.bytes[0])).collect();
     heads.sort();
     assert_eq!(heads, [(address(2), 12), (address(3), 8)]);
-    // Never on a reply: the requester may not be a member.
+    // A reply never has a checksum, since the requester may not be a member.
     bench.receive(&ping(7, "us"));
     assert_ne!(bench.datagrams()[0].bytes[0], 12);
 }

@@ -24,7 +24,7 @@ fn broadcast_is_sent_at_once_and_repeated_in_rounds() {
     let mut bench = Bench::gossiping(9, |_| {});
     bench.broadcast("news");
     let (sent, news) = (bench.transmits(), user(b"news"));
-    // Twice three members while the budget lasts.
+    // Sent to twice the usual three members while traffic is low.
     assert_eq!(count_bare(&sent, &news), 6);
     assert_eq!(BTreeSet::from_iter(receivers(&sent, &news)).len(), 6);
     assert_eq!(bench.node.user_queue_len(), 1);
@@ -39,7 +39,7 @@ fn node_without_peers_has_no_rounds_until_a_member_joins() {
     bench.broadcast("news");
     assert_eq!(bench.sent_within(SECOND * 10), []);
     assert_eq!(bench.node.poll_timeout(), None);
-    // No transmit was counted.
+    // The broadcasts are still queued, as no transmit was counted.
     assert_eq!((bench.node.user_queue_len(), bench.queued("us")), (1, true));
     bench.fill(2);
     let sent = bench.sent_within(SECOND);
@@ -59,7 +59,7 @@ fn newer_broadcast_of_a_key_replaces_the_older() {
     let sent = bench.sent_within(SECOND * 5);
     let parts = || sent.iter().flat_map(|(_, parts)| parts);
     let count = |payload| parts().filter(|part| **part == user(payload)).count();
-    // The old one without a key remains.
+    // The old broadcast without a key is not replaced.
     assert_eq!((count(b"old"), count(b"new")), (4 * 3, 2 * 4 * 3));
 }
 
@@ -311,7 +311,7 @@ fn burst_delays_other_sources_by_at_most_one_round() {
     };
     assert!(count(b"") < 1000, "a round has no room for the burst");
     assert!(count(b"other") > 0);
-    // Urgent messages take turns with the others, or lead.
+    // Urgent messages make up at least about half of those sent.
     assert!(count(b"burst false") * 2 <= count(b"") + 2);
 }
 

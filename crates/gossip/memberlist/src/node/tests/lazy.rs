@@ -5,7 +5,8 @@ use super::*;
 
 const OURS: &[u8] = b"ours";
 
-/// `us` with `n2` to `n9`. Those for which `understand` holds have the same metadata. All queues are empty.
+/// Returns `us` with members `n2` to `n9` and empty queues. Members for which `understand` holds
+/// support lazy push.
 fn among(understand: impl Fn(u8) -> bool) -> Bench {
     let mut bench = Bench::with(|config| {
         config.meta = Bytes::from_static(OURS);
@@ -27,7 +28,7 @@ fn among(understand: impl Fn(u8) -> bool) -> Bench {
     bench
 }
 
-/// A lazy push message.
+/// Builds an *IHAVE* or *IWANT* message with the IDs of `contents`.
 fn list(kind: u8, contents: &[&[u8]]) -> Message {
     let mut bytes = vec![0xd2, kind];
     for content in contents {
@@ -54,7 +55,7 @@ fn gossip_rounds_send_the_ids_of_eager_messages() {
     let mut bench = among(|_| true);
     bench.broadcast("news");
     assert_ne!(count_bare(&bench.transmits(), &user(b"news")), 0);
-    // As often as the message itself would have been repeated.
+    // The ID is sent as often as the message itself would have been.
     for expected in [8, 8, 8, 8, 0] {
         let sent = round(&mut bench);
         assert_eq!(count_bare(&sent, &list(b'H', &[b"news"])), expected);

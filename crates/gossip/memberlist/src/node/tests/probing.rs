@@ -2,7 +2,7 @@
 
 use super::*;
 
-/// A node that only probes, with `count` members including itself.
+/// Returns a node that only probes, with `count` members including itself.
 fn probing(count: u8) -> Bench {
     let mut bench = Bench::only(|config| {
         config.probe_interval = SECOND;

@@ -131,7 +131,7 @@ fn lone_node_contacts_earlier_members_at_once() {
     bench.node.add_lost(bench.now, before);
     let counts = contacts(&mut bench, Duration::ZERO);
     assert_eq!(Vec::from_iter(counts.keys().copied()), [2, 3].map(address));
-    // n2 may have left before this node was back: other members know.
+    // n2 may have left while this node was down, so it is forgotten once another member is known.
     bench.announce(alive(5, 1));
     contacts(&mut bench, SECOND * 700);
     assert_eq!(bench.node.lost(bench.now).len(), 1);

@@ -1,4 +1,4 @@
-//! Hosts that are silent by TCP or by UDP, as distinct from hosts without an agent.
+//! Hosts that do not respond by TCP or UDP, as opposed to hosts whose agent has stopped.
 
 use super::*;
 use crate::node::neighbours::heartbeat_number;
@@ -125,7 +125,7 @@ fn neighbour_is_probed_every_interval() {
     for _ in 0..1000 {
         bench.pass(MS * 10);
         for (to, ping) in bench.pings() {
-            // The first name in order follows `us`.
+            // The watched neighbour is `n10`: the ring wraps from `us` to the lowest name.
             pings += u32::from(to == address(10));
             bench.receive(&ack(ping.seq_no));
         }
@@ -150,7 +150,7 @@ fn neighbour_is_probed_only_if_its_own_heartbeat_is_late() {
         }
         pings
     };
-    // One of them may be its turn in the table.
+    // One ping may come from the regular probe cycle.
     assert!(pings_in_ten_seconds(10, "n10") <= 1);
     assert!(pings_in_ten_seconds(10, "new owner of the address") >= 10);
     assert!(pings_in_ten_seconds(11, "n10") >= 10);
@@ -232,7 +232,7 @@ fn broadcast_after_an_exchange_causes_another() {
         })
     };
     assert!(is_followed());
-    // These news leave the queue of broadcasts before the next state exchange is permitted.
+    // This broadcast leaves the queue before the next state exchange is allowed.
     assert!(is_followed());
 }
 

@@ -129,7 +129,7 @@ fn digest_covers_all_fields_of_live_members() {
         vec![changed(&|alive| alive.meta = Bytes::from_static(b"x"))],
         vec![changed(&|alive| alive.versions.0[5] = 4)],
         vec![changed(&|alive| {
-            // Where one text ends and the next begins.
+            // Moving the boundary between name and metadata must change the digest.
             alive.node = "n".to_owned();
             alive.meta = Bytes::from_static(b"2");
         })],
@@ -182,7 +182,7 @@ fn digest_follows_every_change() {
 #[test]
 fn exchange_without_a_table_brings_only_the_state() {
     let mut bench = Bench::quiet();
-    // One that fits no exchange of tables.
+    // Add a member whose protocol version makes every table merge fail.
     let mut odd = alive(2, 1);
     odd.versions.0[..3].copy_from_slice(&[1, 1, 1]);
     bench.announce(odd);

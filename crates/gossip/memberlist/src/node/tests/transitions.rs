@@ -132,7 +132,7 @@ fn current_accusations_of_this_node_are_refuted() {
         alive.meta = meta.into();
         Message::Alive(alive)
     };
-    // `us` is at 1. Outdated accusations are answered, see below.
+    // `us` is at incarnation 1. Outdated reports are not refuted, but get a reply.
     let outdated = [suspect("us", 0, "n9"), dead("us", 0, "n9")];
     let rows = [
         (suspect("us", 0, "n9"), 1),

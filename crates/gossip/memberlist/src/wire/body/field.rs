@@ -1,5 +1,5 @@
-//! Fields of a received structure, each read as its type in Go and then validated. A value that
-//! fails validation is well-formed but of no use, or of use only to an attacker.
+//! Fields of a received structure, each read as its Go type and then validated. A value that fails
+//! validation is well-formed, but useless except to an attacker.
 
 use std::net::Ipv4Addr;
 
@@ -21,8 +21,8 @@ pub(super) struct Field<'a> {
     value: Option<Value<'a>>,
 }
 
-/// Reads the fields with these keys from the structure at the start of `input`. Of a repeated key
-/// the last value counts.
+/// Reads the fields with these keys from the structure at the start of `input`. If a key is
+/// repeated, its last value wins.
 pub(super) fn fields<'a, const N: usize>(
     structure: &'static str,
     input: &'a [u8],
@@ -151,7 +151,7 @@ impl<'a> Field<'a> {
         Err(WireError::ClusterMismatch { structure, found })
     }
 
-    /// Builds the error for a value of the right type.
+    /// Builds the error for a value that has the right type but is invalid.
     pub(super) fn invalid(self, value: impl ToString, expected: &'static str) -> WireError {
         WireError::FieldInvalid {
             structure: self.structure,

@@ -14,7 +14,7 @@ use crate::wire::{
     message::*,
 };
 
-/// The name may be missing from a probe: every receiver then answers it.
+/// Decodes a ping. Its node name may be missing, in which case any receiver acknowledges it.
 pub(in crate::wire) fn decode_ping(input: &[u8]) -> Result<Ping<&str>> {
     let keys = ["Node", "SeqNo", "SourceAddr", "SourceNode", "SourcePort"];
     let [node, seq_no, source @ ..] = fields("ping", input, keys)?;

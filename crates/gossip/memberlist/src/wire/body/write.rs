@@ -34,7 +34,8 @@ pub(in crate::wire) fn encode_indirect_ping<Name: AsRef<str>>(
     writer.bytes("Target", ping.target.as_bytes());
 }
 
-/// The only fields that Go omits when they are empty.
+/// Returns the number of source fields to write. These are the only fields that Go omits when
+/// empty.
 fn source_fields<Name: AsRef<str>>(source: Option<&Source<Name>>) -> u8 {
     source.map_or(0, |source| {
         1 + u8::from(!source.node.as_ref().is_empty()) + u8::from(source.port != 0)
@@ -70,7 +71,7 @@ pub(in crate::wire) fn encode_accusation<Name: AsRef<str>>(
 ) {
     let incarnation = accusation.incarnation;
     let (node, from) = (accusation.node.as_ref(), accusation.from.as_ref());
-    // A node cannot refute a message about its last incarnation; only its own leave may use it.
+    // A node cannot refute a message at the maximum incarnation, so only its own leave may use it.
     debug_assert!(
         incarnation != u32::MAX || from == node,
         "{node} accused at {incarnation}"

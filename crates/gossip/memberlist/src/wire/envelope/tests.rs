@@ -348,7 +348,7 @@ fn outgoing_traffic_is_plaintext_while_encryption_is_off() {
     assert_eq!(seal_packet(&envelope, &message), message);
     let side = StreamSide::Dialling;
     assert_eq!(seal_stream(&envelope, &message, side), message);
-    // The overhead stays reserved, so that the switch changes no budget.
+    // The overhead stays reserved, so that toggling encryption does not change the packet budget.
     assert_eq!(envelope.packet_overhead(), ENVELOPE_BYTES);
 }
 
@@ -411,7 +411,7 @@ fn envelope_must_contain_one_complete_plaintext_message() {
     assert_eq!(refused, Err(WireError::UnknownType { type_id: 10 }));
 }
 
-/// The same in HashiCorp's memberlist.
+/// HashiCorp's memberlist does not authenticate the version byte either.
 #[test]
 fn version_is_not_authenticated() {
     let keyed = envelope("", [filled_key(1)]);
@@ -490,7 +490,7 @@ proptest! {
             let mut changed = sealed.clone();
             changed[at] ^= change;
             if let Ok(opened) = keyed.open_packet(&changed) {
-                // Version 0 takes the end of some messages for padding.
+                // Version 0 mistakes the end of some messages for padding.
                 prop_assert!(at == version && message.starts_with(&opened), "byte {at}");
             }
         }

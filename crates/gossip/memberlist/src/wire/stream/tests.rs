@@ -37,7 +37,7 @@ fn decode(stream: &[u8], filter: &ClusterFilter) -> StreamMessage {
     message
 }
 
-/// Returns the error of a stream, which must not depend on its split.
+/// Returns the error for a stream, and asserts that feeding it byte by byte gives the same error.
 fn refused(stream: &[u8]) -> WireError {
     let error = feed(stream).unwrap_err();
     let mut decoder = StreamDecoder::new(filter(""));

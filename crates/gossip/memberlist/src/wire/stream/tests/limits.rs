@@ -59,7 +59,7 @@ fn messages_of_maximum_size_are_accepted() {
 
 #[test]
 fn stream_is_capped_raw_and_inflated() {
-    // Small entries without end.
+    // An endless stream of small entries.
     let mut decoder = StreamDecoder::new(filter(""));
     let skipped = [&b"\x81\xa1x\xda\xff\xff"[..], &[0; 65_535]].concat();
     let head = exchange_head(b"\xce\x00\x01\x00\x00", b"\x00");
