@@ -1,17 +1,17 @@
-//! The states that [`crate::detached`] decides between.
+//! Whether this host takes part in gossip. [`crate::detached`] decides between these states.
 
-/// Relation of this host to its cluster. In all states but the first, it may miss changes and so fetches them; see
-/// [`crate::detached::follower`].
+/// Relation of this host to its cluster. In every state except `Member`, the host may miss gossiped
+/// changes, so it fetches them; see [`crate::detached::follower`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Attachment {
-    /// It takes part in gossip.
+    /// The host takes part in gossip normally.
     #[default]
     Member,
-    /// It takes part in gossip, and only some peers can connect to it.
+    /// The host takes part in gossip, but only some peers can connect to it.
     PartlyReached,
-    /// It takes part in gossip, and no asked peer can connect to it.
+    /// The host takes part in gossip, but none of the peers it asked can connect to it.
     Doubtful,
-    /// It is no member.
+    /// The host has left gossip because peers cannot connect to it.
     Detached,
 }
 

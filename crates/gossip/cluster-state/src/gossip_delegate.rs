@@ -24,7 +24,7 @@ pub struct CatalogDelegate {
     pub view_rx: watch::Receiver<Arc<View>>,
     /// Detects that this process was stopped or suspended for too long.
     pub awake: Arc<SuspendDetector>,
-    /// Answers to questions of other agents.
+    /// Responds to queries from other agents.
     pub responder: Arc<QueryResponder>,
     /// Changes for detached hosts.
     pub feed: Arc<Feed>,

@@ -1,4 +1,5 @@
-//! The question for a project's [`Inventory`] on all members. No host gossips it: only commands that move data need it.
+//! Queries all members for a project's [`Inventory`]. It is not gossiped, because only commands
+//! that move data need it.
 
 use std::{sync::Arc, time::Duration};
 
@@ -19,7 +20,7 @@ use crate::{
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Question to another agent.
+/// Asks another agent for its inventory of a project.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerQuestion {
     /// Name of the project.
@@ -32,23 +33,23 @@ impl peer_query::Question for PeerQuestion {
     type Answer = Option<Inventory>;
 }
 
-/// Access to the engines of this host and of its peers.
+/// Reads project inventories from the Docker daemons of this host and its peers.
 #[derive(Debug, Clone)]
 pub struct InventoryReader {
-    /// Gossip, to ask the others.
+    /// Gossip handle, used to query peers.
     pub gossip: Handle,
-    /// For the name of this host, and the dead ones.
+    /// Provides this host's name and the list of dead hosts.
     pub views_rx: watch::Receiver<Arc<View>>,
-    /// The sources of this host. Without Docker among them, its inventory is empty.
+    /// This host's discovery sources. If Docker is not among them, its inventory is empty.
     pub sources_rx: watch::Receiver<discovery::Sources>,
-    /// The engine of that source.
+    /// Endpoint of the local Docker daemon.
     pub endpoint: EngineEndpoint,
-    /// For the name in `endpoint`.
+    /// Resolves the host name in `endpoint`.
     pub resolver: Resolver,
 }
 
 impl InventoryReader {
-    /// Returns the answer to a question of another agent.
+    /// Responds to another agent's query with the local inventory.
     pub async fn answer(&self, question: PeerQuestion) -> Option<Inventory> {
         self.own(&question.inventory).await
     }
@@ -76,7 +77,8 @@ impl InventoryReader {
         inventories
     }
 
-    /// Returns the [identity](inventory::identity) of this host's engine; empty if it is unknown.
+    /// Returns the [identity](inventory::identity) of this host's Docker daemon; empty if it is
+    /// unknown.
     pub async fn engine(&self) -> Vec<String> {
         if !self.watches_docker() {
             return Vec::new();

@@ -1,9 +1,11 @@
-//! Questions of one agent to others that are answered on the connection of the question: for a reachability test, the
-//! history, the traffic, departed hosts, homes, locks, inventories, problems, or the gossip keys. All answers are JSON.
+//! Request/response queries between agents, where the response returns on the same connection:
+//! reachability tests, history, traffic, departed hosts, homes, locks, inventories, problems and
+//! gossip keys. All responses are JSON.
 //!
-//! Confirmations of routes are no such questions: their answer comes later, see [`crate::route_ack`].
+//! Route confirmations do not use this mechanism, because their response comes later; see
+//! [`crate::route_ack`].
 //!
-//! A member that does not know a question is not asked.
+//! Members that do not support a query are skipped.
 
 use std::{
     fmt,
@@ -27,37 +29,37 @@ use crate::{
     writer::now,
 };
 
-/// Maximum number of members that are asked at a time.
+/// Maximum number of members queried concurrently.
 const CONCURRENT_MAX: usize = 32;
 
-/// Subject of a question. It determines the messages on the wire, and the answerer.
+/// The kind of a query. It determines the wire message and the handler.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Topic {
     /// Whether the member can connect to the asking host, see [`crate::reachability`].
     Reach,
-    /// Events and evidence of checks.
+    /// History events, and the details of failed health checks.
     History,
     /// Calls of the last hour.
     Traffic,
     /// Hosts that have died or left.
     Departures,
-    /// The homes of data.
+    /// Which host has each service's data.
     Homes,
-    /// Locks of jobs.
+    /// Job locks and deploy locks.
     Locks,
-    /// The traces of a project's data in the member's engine.
+    /// What the member's Docker daemon has of a project's data.
     Inventory,
     /// Whether the asking host is a copy of the other, see [`crate::data_homes::machine_copy`].
     Namesake,
-    /// The problems in the member's register, and its releases.
+    /// The member's current problems, and its releases.
     Problems,
     /// Gossip keys.
     Keys,
 }
 
-/// The way in which a question travels.
+/// How a query is sent.
 enum Transport {
-    /// As a [`Message::Reach`]. On arrival, a space and the name of the asking host are added to its content.
+    /// As a [`Message::Reach`]. The receiver appends a space and the sender's name to the payload.
     Reach,
     /// As a [`Message::Query`], whose JSON object begins with one of these keys.
     Query(&'static [&'static str]),
@@ -88,7 +90,7 @@ impl Topic {
         matches!(self.transport(), Transport::Query(keys) if keys.iter().any(|key| Some(key.as_bytes()) == first))
     }
 
-    /// Returns the feature of the members that answer such questions.
+    /// Returns the feature that a member needs to handle queries of this topic.
     fn feature(self) -> Feature {
         match self {
             Self::Reach => Feature::ReachTests,
@@ -104,27 +106,28 @@ impl Topic {
     }
 }
 
-/// A question to other agents.
+/// A query that one agent sends to others.
 pub trait Question: Serialize + DeserializeOwned {
-    /// Its subject.
+    /// The topic that selects the handler.
     const TOPIC: Topic;
-    /// The time that each member has to answer.
+    /// How long each member has to respond.
     const TIMEOUT: Duration;
-    /// The answer of one member.
+    /// The response from one member.
     type Answer: Serialize + DeserializeOwned;
 
-    /// Returns its content on the wire.
+    /// Encodes the query for the wire.
     fn encode(&self) -> Bytes {
         sys::json::encode(self).into()
     }
 
-    /// Reads the content that has arrived.
+    /// Decodes a received query.
     fn decode(content: &[u8]) -> Option<Self> {
         serde_json::from_slice(content).ok()
     }
 }
 
-/// Asks those of the members that know the question, on behalf of the host `from`. Returns each member with its answer.
+/// Sends a query from the host `from` to those `members` that support it. Returns each member with
+/// its response or error.
 pub async fn ask<Q: Question>(
     gossip: &Handle,
     from: &str,
@@ -154,10 +157,10 @@ pub async fn ask<Q: Question>(
     answers.buffer_unordered(CONCURRENT_MAX).collect().await
 }
 
-/// Asks the agent at an address, which need not be a member.
+/// Queries the agent at `address`, which need not be a member.
 ///
 /// # Errors
-/// If there is no valid answer in time.
+/// If no valid response arrives in time.
 pub async fn ask_at<Q: Question>(
     gossip: &Handle,
     from: &str,
@@ -175,7 +178,7 @@ pub async fn ask_at<Q: Question>(
     decode(answer.await?)
 }
 
-/// Sends the content of a question, and returns that of its answer.
+/// Sends an encoded query and returns the encoded response.
 async fn exchange(
     gossip: &Handle,
     from: &str,
@@ -216,7 +219,7 @@ fn decode<T: DeserializeOwned>(answer: Bytes) -> Result<T, JoinError> {
     serde_json::from_slice(&answer).map_err(|_| malformed())
 }
 
-/// Returns the error of a member that runs another program, or a version without the question.
+/// Returns the error for a member that runs other software, or a version without this query.
 pub fn unsupported() -> JoinError {
     JoinError::new(
         JoinErrorKind::Unsupported,
@@ -232,10 +235,10 @@ pub(crate) fn timed_out() -> JoinError {
     JoinError::new(JoinErrorKind::Timeout, "no answer in time")
 }
 
-/// Turns the content of a question into that of its answer.
+/// Turns an encoded query into an encoded response.
 type Answerer = Box<dyn Fn(&Bytes) -> Option<Bytes> + Send + Sync>;
 
-/// Passes the questions of other agents to the answerer of their topic.
+/// Dispatches other agents' queries to the handler for their topic.
 #[derive(Default)]
 pub struct QueryResponder(Mutex<Vec<(Topic, Arc<Answerer>)>>);
 
@@ -246,7 +249,8 @@ impl fmt::Debug for QueryResponder {
 }
 
 impl QueryResponder {
-    /// Begins to answer the questions of a type. `answer` is called on blocking threads, and returns `None` to give no answer.
+    /// Registers the handler for queries of type `Q`. `answer` is called on blocking threads, and
+    /// returns `None` to send no response.
     pub fn start<Q: Question>(
         &self,
         answer: impl Fn(Q) -> Option<Q::Answer> + Send + Sync + 'static,
@@ -262,19 +266,20 @@ impl QueryResponder {
         lock(&self.0).push((topic, Arc::new(answerer)));
     }
 
-    /// Returns the answer to the content of a question.
+    /// Returns the response to an encoded query.
     pub fn answer(&self, topic: Topic, body: &Bytes) -> Option<Bytes> {
         self.answerer(&|started| started == topic)?(body)
     }
 
-    /// Returns the answerer of the first matching topic. It may block, so it runs without the lock.
+    /// Returns the handler of the first matching topic. Handlers may block, so the caller runs it
+    /// without the lock.
     fn answerer(&self, is_wanted: &dyn Fn(Topic) -> bool) -> Option<Arc<Answerer>> {
         let answerers = lock(&self.0);
         let (_, answerer) = answerers.iter().find(|(topic, _)| is_wanted(*topic))?;
         Some(answerer.clone())
     }
 
-    /// Returns the reply to `message`, if it is a question that needs no encryption.
+    /// Returns the reply to `message`, if it is a query that needs no encryption.
     pub fn reply(&self, snapshot: &Snapshot, message: &Bytes) -> Option<Bytes> {
         let reply = match Message::decode(message).ok()? {
             (head, Message::Reach { address }) => Message::Reached {

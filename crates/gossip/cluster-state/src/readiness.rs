@@ -17,34 +17,38 @@ use routes::View;
 use tokio::sync::watch;
 use tracing::{debug, warn};
 
-/// Timeout of the first join, after which it counts as tried: seeds that do not answer must not keep a host closed.
+/// Timeout after which the first join counts as attempted: unresponsive seeds must not keep a host
+/// from routing.
 pub const JOIN_WITHIN: Duration = Duration::from_secs(5);
-/// Timeout of sources and first checks after the join: a container engine that is down, or a container that takes a
-/// minute to start, must not keep a host closed either.
+/// Timeout for discovery and the first health checks after the join: a Docker daemon that is down,
+/// or a container that takes a minute to start, must not keep a host from routing.
 const CHECKS_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Shortest and longest wait for other agents that restart at the same time. The first is the shortest suspicion.
+/// Minimum and maximum wait for other agents that restart at the same time. The minimum equals
+/// memberlist's shortest suspicion timeout.
 const PEERS_RETURN_MIN: Duration = Duration::from_secs(5);
 pub(crate) const PEERS_RETURN_MAX: Duration = Duration::from_secs(15);
-/// Time for the rest of an exchange that a peer has started.
+/// Time allowed for finishing an exchange that a peer has started.
 const EXCHANGE_TIME: Duration = Duration::from_millis(300);
 
-/// The pending part until the first join was tried.
+/// Readiness condition that is pending until the first join was attempted.
 pub(crate) const JOIN: &str = "join";
-/// The pending part while other agents may restart together with this one.
+/// Readiness condition that is pending while other agents may be restarting together with this one.
 pub(crate) const PEERS: &str = "restarting peers";
-/// The pending part until the members were asked for later homes of data.
+/// Readiness condition that is pending until the members were asked for newer data homes.
 const HOMES: &str = "homes of data";
-/// The pending part until the ports are known that stopped containers need to start.
+/// Readiness condition that is pending until the ports that stopped containers publish are known.
 pub(crate) const PUBLISHED: &str = "published ports";
 
-/// Returns the pending part of a host that could lead callers to an outdated copy, because it has not asked the members yet.
+/// Returns the pending condition if this host has not synced homes with the members yet, and so
+/// could route callers to outdated data.
 pub(crate) fn awaited_homes(host: &LocalHost, catalog: &Snapshot) -> Option<&'static str> {
     let has_data = || catalog.services().any(|record| record.traits.needs_home());
     (host.awaits_homes && (!host.homes.is_empty() || has_data())).then_some(HOMES)
 }
 
-/// Waits until the first join was tried, and restarting peers have had their time. Returns `false` if the writer ends before.
+/// Waits until the first join was attempted and restarting peers have had time to return. Returns
+/// `false` if the writer exits first.
 pub(crate) async fn join_ends(views_rx: &mut watch::Receiver<Arc<View>>) -> bool {
     let is_joined = |view: &Arc<View>| {
         !view
@@ -55,7 +59,7 @@ pub(crate) async fn join_ends(views_rx: &mut watch::Receiver<Arc<View>>) -> bool
     views_rx.wait_for(is_joined).await.is_ok()
 }
 
-/// Wait for agents that restart together with this one. Pure.
+/// Tracks the wait for agents that restart together with this one. Pure.
 #[derive(Debug)]
 pub(crate) struct ReturningPeers {
     started: Instant,
@@ -98,28 +102,28 @@ impl ReturningPeers {
     }
 }
 
-/// Progress of the start.
+/// Progress of the agent's startup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct StartupProgress {
-    /// Parts of the start that are not complete.
+    /// Startup steps that are still pending.
     pub(crate) awaited: Vec<&'static str>,
     /// Whether the first join was tried.
     pub(crate) joined: bool,
-    /// Whether the status of an instance of this host is unknown.
+    /// Whether any local instance still has an unknown status.
     pub(crate) undecided: bool,
 }
 
-/// Decision to start routing. Pure.
+/// Decides when to start routing. Pure.
 #[derive(Debug, Default)]
 pub(crate) struct ReadinessGate {
-    /// Timeout of the checks; set once the join was tried.
+    /// Deadline for the first health checks; set once the join was attempted.
     checks_until: Option<Instant>,
     pub(crate) is_open: bool,
 }
 
 impl ReadinessGate {
-    /// Opens the gate, for good, when the view is complete or the timeout has passed. Returns the parts that are still
-    /// pending.
+    /// Opens the gate permanently when the view is complete or the timeout has passed. Returns the
+    /// conditions that are still pending.
     pub(crate) fn update(&mut self, progress: &StartupProgress, now: Instant) -> Vec<&'static str> {
         if self.checks_until.is_none() && progress.joined {
             self.checks_until = Some(now + CHECKS_TIMEOUT);
@@ -149,11 +153,12 @@ impl ReadinessGate {
     }
 }
 
-/// The pending part of a host that its cluster has refused or expelled.
+/// Readiness condition that is pending while the cluster rejects this host or has expelled it.
 pub const ADMISSION: &str = "admission to the cluster";
 
-/// Publishes the pending parts for `/ready`: those of the start, and then the data plane unless it is `following` the
-/// newest routes, and the cluster if this host `is_excluded`, or unless its catalog `is_current`.
+/// Publishes the pending conditions for `/ready`: the startup steps, the proxy if it has not
+/// applied the newest routes, [`CHANGES`] if the catalog is stale, and [`ADMISSION`] if this host
+/// is excluded from its cluster.
 pub async fn publish(
     mut view_rx: watch::Receiver<Arc<View>>,
     mut following_rx: watch::Receiver<bool>,

@@ -30,7 +30,7 @@ pub(super) const STEP: Duration = Duration::from_millis(100);
 /// Interval of the exchanges that each host starts.
 const EXCHANGE_EVERY: Duration = Duration::from_secs(20);
 
-/// Reason why a host stands still.
+/// Why a host is paused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Sleep {
     /// The machine is suspended, and its monotonic clock with it.
@@ -51,16 +51,16 @@ pub(super) struct Host {
     asleep: Option<Sleep>,
     /// Drops all messages.
     pub(super) cut_off: bool,
-    /// Hosts that it regards as members.
+    /// The hosts that this host regards as members.
     members: BTreeSet<usize>,
     exchanges: usize,
-    /// Results of its inquiries.
+    /// Results of this host's confirmation queries.
     pub(super) applied: Vec<(u64, Applied)>,
     /// The drains to store, as last requested.
     pub(super) kept: Option<Vec<Drain>>,
-    /// Its file of claims, as of its last restart.
+    /// The stored port claims, as of the host's last restart.
     local_claims: StoredClaims,
-    /// Whether its routes follow its catalog.
+    /// Whether the host's routes follow its catalog.
     pub(super) routes: bool,
     routed: u64,
 }
@@ -93,7 +93,7 @@ pub(super) fn member(name: &str, number: usize, meta: impl Into<Bytes>) -> Membe
     }
 }
 
-/// A live member that runs this program.
+/// A live member that runs this agent.
 pub(super) fn agent(name: &str, number: usize) -> Member {
     let meta = MemberMeta::new("c").encode().unwrap();
     member(name, number, meta)
@@ -160,7 +160,8 @@ impl Lab {
         number
     }
 
-    /// Replaces the agent of a host by one that knows no member, and awaits its peers and the static file.
+    /// Replaces the agent of a host by one that knows no member, and waits for its peers and the
+    /// static file.
     pub(super) fn restart(&mut self, number: usize, keeps_files: bool) {
         let now = self.now(number);
         let host = &mut self.hosts[number];
@@ -341,7 +342,7 @@ impl Lab {
                     self.in_transit.extend(messages);
                 }
                 Action::Exchange(with) => {
-                    // Members that run another program have no address here.
+                    // Members that run other software have no address here.
                     let to = (0..self.hosts.len()).find(|host| address(host + 1) == with);
                     if let Some(to) = to {
                         self.exchange(from, to);
@@ -477,7 +478,7 @@ pub(super) fn now(seconds: u64) -> Now {
     }
 }
 
-/// Returns an instance with one port, stamped `seconds` after the start of the tests.
+/// Returns an instance with one port, timestamped `seconds` after the start of the tests.
 pub(super) fn service(host: &str, id: &str, seconds: u64, status: Status) -> Service {
     Service {
         id: id.into(),

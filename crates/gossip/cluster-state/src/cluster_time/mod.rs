@@ -1,23 +1,27 @@
-//! The cluster's time. Pure: readings of this host's clocks and samples of peers' clocks go in, the time to stamp and
-//! judge records comes out.
+//! The cluster's time. Pure: readings of this host's clocks and samples of peers' clocks go in, the
+//! time used to timestamp and validate records comes out.
 //!
-//! Records are ordered by their origins' stamps, so a host with a wrong wall clock would be ignored, or would reject
-//! all others. Exchanges carry the wall clocks of both sides. The *cluster's time* is the lower median of all known
-//! clocks, this host's included: of two hosts the one that is ahead yields, of more the majority wins, and hosts that
-//! know the same clocks derive the same time. While this host's clock is near that time, it stamps own records
-//! uncorrected; otherwise it is corrected. Stamps of peers are judged by the cluster's time to the second, so that all
-//! hosts accept the same records. The system clock itself is never changed.
+//! Records are ordered by their origins' timestamps, so a host with a wrong wall clock would be
+//! ignored, or would reject all others. Exchanges carry the wall clocks of both sides. The
+//! *cluster's time* is the lower median of all known clocks, this host's included: of two hosts the
+//! one that is ahead yields, of more the majority wins, and hosts that know the same clocks derive
+//! the same time. While this host's clock is near that time, it timestamps its own records
+//! uncorrected; otherwise it is corrected. Peers' timestamps are validated against the cluster's
+//! time to the second, so that all hosts accept the same records. The system clock itself is never
+//! changed.
 //!
-//! Samples are kept relative to the steady clock of this host, so that it detects a step of its own wall clock at once,
-//! without a peer.
+//! Samples are kept relative to the monotonic clock of this host, so that it detects a step of its
+//! own wall clock at once, without a peer.
 //!
-//! Among these agents alone, stamps that only grow at their origin (a hybrid logical clock) would be enough: all
-//! services stay visible, whichever time the clocks show. But Go Sidecar drops records with stamps older than 80 s by
-//! its own clock, and would not see the services of a host with a clock that is behind. The common time keeps them
-//! visible there, and shows the operator which host's clock is wrong.
+//! Among these agents alone, timestamps that only grow at their origin (a hybrid logical clock)
+//! would be enough: all services stay visible, whichever time the clocks show. But Go Sidecar drops
+//! records with timestamps older than 80 s by its own clock, and would not see the services of a
+//! host with a clock that is behind. The common time keeps them visible there, and shows the
+//! operator which host's clock is wrong.
 //!
-//! The latest 64 clocks count. No correction is based on a single clock while others can be requested: five clocks, or
-//! those of all agents, are awaited for up to 10 s. The clocks of Go Sidecars are not known.
+//! The latest 64 clocks count. No correction is based on a single clock while others can be
+//! requested: the host waits up to 10 s for five clocks, or for those of all agents. The clocks of
+//! Go Sidecars are not known.
 
 use std::{
     collections::BTreeMap,
@@ -27,15 +31,15 @@ use std::{
 use catalog::{Now, Timestamp};
 use sys::text::counted;
 
-/// Clocks with a smaller offset are not corrected. Half of the accepted lead of stamps, so that two
-/// hosts with opposite offsets still accept each other's records.
+/// Clocks with a smaller offset are not corrected. This is half of how far a timestamp may lie in
+/// the future, so that two hosts with opposite offsets still accept each other's records.
 pub const TOLERANCE: Duration = Duration::from_secs(5 * 60);
-/// Maximum clocks of peers; the oldest sample is evicted first.
+/// Maximum number of peer clocks kept; the oldest sample is evicted first.
 pub const CLOCKS_MAX: usize = 64;
 /// Clocks required for a correction, this host's included, or those of all agents if they are
 /// fewer.
 const QUORUM: usize = 5;
-/// Timeout for the required clocks; then the known ones decide.
+/// How long to wait for a quorum of clocks. After that, the clocks known so far decide.
 const QUORUM_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum time between two readings of the clocks, so that a longer pause is detected.
 const READ_INTERVAL_MAX: Duration = Duration::from_secs(60);
@@ -50,8 +54,8 @@ type Nanos = i128;
 
 const TOLERANCE_NANOS: Nanos = TOLERANCE.as_nanos().cast_signed();
 
-/// The cluster's time may go back by less without any record being dropped: messages may be late by
-/// this much.
+/// The cluster's time may go back by less than this without any record being dropped, because
+/// messages can be delayed by this much.
 const JITTER: Nanos = 5_000_000_000;
 
 /// Result of reading the clocks.
@@ -59,12 +63,13 @@ const JITTER: Nanos = 5_000_000_000;
 pub struct ClockReading {
     /// The current time, within [`TOLERANCE`] of the cluster's.
     pub now: Now,
-    /// Offset from `now` to the cluster's time, which judges stamps of peers.
+    /// Offset from `now` to the cluster's time, against which peers' timestamps are validated.
     pub exact: ClockOffset,
     /// Whether the cluster's time, as seen here, has gone back since the last reading. Also set for
     /// the first reading.
     pub back: bool,
-    /// Change of `now` against the steady clock since the last change. `None` within [`TOLERANCE`].
+    /// How far `now` has jumped relative to the monotonic clock since the last reported jump.
+    /// `None` if less than [`TOLERANCE`].
     pub moved: Option<ClockOffset>,
     /// Time since the previous reading, if it was unusually long.
     pub paused: Option<Duration>,
@@ -87,23 +92,24 @@ impl ClockOffset {
     }
 }
 
-/// See the module documentation.
+/// Derives the cluster's time from this host's clocks and samples of peers' clocks.
 #[derive(Debug, Default)]
 pub struct ClusterClock {
-    /// Peers' wall clocks at the zero of this host's steady clock, by name.
+    /// Each peer's wall-clock time at the zero point of this host's monotonic clock, by peer name.
     peers: BTreeMap<String, ClockSample>,
     /// Correction added to this host's wall clock.
     correction: Nanos,
-    /// Since when clocks are known to differ, while too few are known to find the wrong one.
+    /// When the clocks were first seen to disagree, while too few are known to tell which is wrong.
     disputed_since: Option<Duration>,
     /// This host's clock at the last comparison with others.
     compared: Nanos,
     steady: MonotonicClock,
-    /// The cluster's time at the zero of the steady clock, if peers have sent their clocks.
+    /// The cluster's time at the zero point of the monotonic clock, if peers have sent their
+    /// clocks.
     median: Option<Nanos>,
-    /// The corrected time at the zero of the steady clock, as of the last change.
+    /// The corrected time at the zero point of the monotonic clock, as of the last reported jump.
     reference: Option<Nanos>,
-    /// The same for the exact time, as of the last reading.
+    /// The exact cluster time at the zero point of the monotonic clock, as of the last reading.
     judged: Option<Nanos>,
     samples_ignored_until: Duration,
 }
@@ -216,7 +222,7 @@ impl ClusterClock {
         }
         let exact = self.median.unwrap_or(cluster);
         let judged = self.judged.unwrap_or(exact);
-        // Records held before the first reading have not been judged yet.
+        // Records loaded before the first reading have not been validated yet.
         let back = self.judged.is_none() || exact.saturating_add(JITTER) < judged;
         // Jitter neither invalidates an accepted record nor accumulates.
         self.judged = Some(if back { exact } else { exact.max(judged) });
@@ -231,7 +237,7 @@ impl ClusterClock {
         }
     }
 
-    /// Updates the correction from the known clocks. `local` is this host's clock.
+    /// Updates the correction from the known clocks. `own` is this host's clock.
     fn correct(&mut self, own: Nanos, at: Duration, agents: usize) {
         if self.peers.is_empty() {
             // Without peers, the last agreed time continues, unless this host's clock has been set.
@@ -266,7 +272,7 @@ impl ClusterClock {
     }
 }
 
-/// The middle value; the lower of two.
+/// Returns the median; for an even count, the lower of the two middle values.
 fn lower_median(clocks: &mut [Nanos]) -> Nanos {
     let middle = clocks.len().saturating_sub(1) / 2;
     *clocks.select_nth_unstable(middle).1
@@ -295,7 +301,7 @@ pub fn humanize(seconds: u64) -> String {
     )
 }
 
-/// Returns the problem of a clock that differs from those of other hosts.
+/// Builds the problem reported when this host's clock differs from other hosts' clocks.
 pub fn problem(summary: String) -> problem::Problem {
     problem::Problem::failed("clock", summary)
         .because(

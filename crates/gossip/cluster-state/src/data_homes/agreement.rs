@@ -1,15 +1,16 @@
-//! The state machine of the rounds that keep a host's table in agreement with those of the members. Pure.
+//! State machine for the rounds that keep this host's homes table in sync with those of the
+//! members. Pure.
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | pausing | the pause ends | comparing, in an [`Exchange`] with a few members |
-//! | pausing, idle | the table changes, or a member, a service without a home or an unrecorded move appears | comparing |
+//! | waiting | the backoff ends | comparing, in an [`Exchange`] with a few members |
+//! | waiting, idle | the table changes, or a member, a service without a home or an unrecorded move appears | comparing |
 //! | comparing | the exchange ends, and the table has changed | comparing |
 //! | comparing | it ends, the host is informed, and there is no home | idle |
-//! | comparing | it ends otherwise | pausing, for longer each time |
+//! | comparing | it ends otherwise | waiting, with a longer backoff each time |
 //!
-//! A host is *informed* if a member has answered, or there is none to ask. Only then it makes the decisions that need no
-//! operator: a member that is silent may know better.
+//! A host is *informed* if a member has responded, or there is none to ask. Only then does it make
+//! automatic decisions, since an unresponsive member may have newer information.
 
 use std::{sync::Arc, time::Instant};
 
@@ -27,24 +28,24 @@ use super::{
     table::{Table, homeless_services},
 };
 
-/// The rounds of one agent.
+/// Schedules this agent's rounds of syncing the homes table with peers.
 #[derive(Debug)]
 pub struct Agreement {
     rounds: Rounds,
     rng: Pcg64Mcg,
-    /// Number of partners of the round in progress.
+    /// Number of peers contacted in the current round; `None` between rounds.
     comparing_with: Option<usize>,
-    /// The table at the last beginning or end of a round.
+    /// The homes table as it was when a round last began or ended.
     compared: Arc<Homes>,
-    /// Whether a member has answered since the start.
+    /// Whether any member has responded since this agent started.
     has_answer: bool,
-    /// The services that waited for a decision at the last change, each with its host.
+    /// Services that had no recorded home at the last change, each with the host it runs on.
     homeless: Vec<(String, String)>,
     moves: Vec<(String, String)>,
 }
 
 impl Agreement {
-    /// The first round is due at once.
+    /// Creates the state machine, with the first round due immediately.
     pub fn new(seed: u64, now: Instant) -> Self {
         Self {
             rounds: Rounds::new(now),
@@ -73,7 +74,8 @@ impl Agreement {
         Some(Exchange::with(partners, table, seen))
     }
 
-    /// Ends a round. Call [`Agreement::handle_change`] next, for what has happened during it.
+    /// Ends a round. Call [`Agreement::handle_change`] next, to process changes made during the
+    /// round.
     pub fn handle_exchanged(
         &mut self,
         unconfirmed: &[String],
@@ -92,7 +94,7 @@ impl Agreement {
         if *table.homes() != self.compared {
             self.rounds.hurry(seen.now.monotonic);
         } else if table.homes().is_empty() && is_informed {
-            // A member with a home will ask this host.
+            // No further round is needed: a member that knows a home will contact this host.
             self.rounds.due = None;
         } else {
             self.rounds.pause(seen.is_detached, seen.now.monotonic);
@@ -100,7 +102,7 @@ impl Agreement {
         self.compared = table.homes().clone();
     }
 
-    /// Takes a change of the table, the members or the view.
+    /// Handles a change to the table, the members or the view, starting a round early if needed.
     pub fn handle_change(&mut self, table: &Table, seen: &Observation) {
         if self.comparing_with.is_some() {
             return;
@@ -119,7 +121,8 @@ impl Agreement {
         self.moves = moves;
     }
 
-    /// The `lost` members matter only to a host with homes and without partners.
+    /// Returns the current problems with homes. `lost` is used only if this host knows homes and
+    /// has no peers to sync with.
     pub(super) fn problems(
         &self,
         homes: &Homes,
@@ -149,7 +152,7 @@ impl Agreement {
             return !self.has_answer;
         }
         let departed = &seen.view.catalog.departed;
-        // The members of the previous agent are listed as dead only after a while.
+        // Members known to the previous agent process are only marked dead after a delay.
         let is_missing = |lost: &Lost| {
             lost.failed.is_none()
                 && !departed.contains_key(&*lost.name)

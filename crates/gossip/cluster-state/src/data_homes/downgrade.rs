@@ -1,16 +1,19 @@
-//! Moves of data that an agent without homes has made, as during a downgrade to 0.4.0. Pure.
+//! Detects data moves made by an agent that does not support homes, as during a downgrade to 0.4.0.
+//! Pure.
 //!
-//! Such an agent records no decision, so the stored home would lead the callers back to the old data. The records show the move:
-//! the home has stopped the service, and one other host has created it after that.
+//! Such an agent records no decision, so the stored home would route callers back to the old data.
+//! The records reveal the move: the home stopped the service, and exactly one other host created it
+//! afterwards.
 
 use std::time::Duration;
 
 use catalog::{Home, Service};
 
-/// An engine lists the time of creation in whole seconds.
+/// The Docker daemon reports a container's creation time in whole seconds.
 pub(super) const ROUNDING: Duration = Duration::from_secs(1);
 
-/// Returns the instance that has taken the place of the home's. `records` are those of the service.
+/// Returns the instance on another host that has replaced the home's instance. `records` are the
+/// service's records.
 pub(super) fn successor<'a>(home: &Home, records: &[&'a Service]) -> Option<&'a Service> {
     let host = home.host()?;
     let mut running = records

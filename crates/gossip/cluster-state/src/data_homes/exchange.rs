@@ -1,11 +1,12 @@
-//! The state machine of one exchange of tables with some members, and of an operator's decision. Pure.
+//! State machine for one exchange of homes tables with some members, optionally recording an
+//! operator's decision. Pure.
 //!
 //! | from | event | to |
 //! |---|---|---|
-//! | fetching | the members have answered or timed out; their tables are merged | sending, to those that lack a part |
-//! | sending | the same, and a decision waits; it is recorded, and so follows all earlier ones | storing |
-//! | sending | the same, and none waits, or the table cannot hold it | finished |
-//! | storing | the write has ended | fetching, from all members |
+//! | fetching | the members have responded or timed out; their tables are merged | sending, to those that lack a part |
+//! | sending | all have responded or timed out, and a decision is pending; it is recorded, and so follows all earlier ones | storing |
+//! | sending | all have responded or timed out, and no decision is pending, or the table cannot hold it | finished |
+//! | storing | the write has finished | fetching, from all members |
 //!
 //! Several exchanges may use one [`Table`] at a time, since merges commute.
 
@@ -19,31 +20,32 @@ use super::{
     table::{Decision, PeerAnswer, PeerQuestion, Table},
 };
 
-/// The effect for which an exchange waits.
+/// The I/O that an [`Exchange`] needs its driver to perform next.
 #[derive(Debug)]
 pub enum Action {
-    /// Ask these members, and pass all results to [`Exchange::handle_answers`].
+    /// Query these members, and pass all results to [`Exchange::handle_answers`].
     Ask(Vec<Member>, PeerQuestion),
     /// Write the table to the disk, and call [`Exchange::handle_stored`].
     Store,
-    /// End with the names of the agents that may lack a part of the table. This one is the first if it could not store it.
+    /// The exchange is over. Lists the agents that may lack part of the table; this agent comes
+    /// first if it failed to store the table.
     Finish(Result<Vec<String>, HomeError>),
 }
 
 #[derive(Debug)]
 enum Stage {
-    /// Asks for the tables that differ from this one.
+    /// Requests the members' tables if they differ from the local one.
     Fetching(Vec<Member>, Arc<Homes>),
     Sending(Vec<Member>, Arc<Homes>),
     Storing,
     Finished(Result<Vec<String>, HomeError>),
 }
 
-/// An exchange in progress.
+/// One exchange of homes tables with a set of members.
 #[derive(Debug)]
 pub struct Exchange {
     stage: Stage,
-    /// The decision, until it is recorded.
+    /// The operator's decision, until it has been recorded in the table.
     decision: Option<Decision>,
     unanswered: Vec<String>,
     has_failed_to_store: bool,
@@ -59,7 +61,7 @@ impl Exchange {
         }
     }
 
-    /// Begins an exchange with all members, in the course of which this host makes a decision.
+    /// Starts an exchange with all members, during which this host records `decision`.
     pub fn deciding(decision: Decision, table: &Table, seen: &Observation) -> Self {
         Self {
             decision: Some(decision),
@@ -67,7 +69,7 @@ impl Exchange {
         }
     }
 
-    /// Returns the one effect that is due. Poll once at the start, and once after every input.
+    /// Returns the next action. Poll once at the start, and once after every input.
     pub fn poll(&self) -> Action {
         let ask = |members: &[Member], own: &Homes, homes| {
             let homes_digest = own.digest();
@@ -87,7 +89,7 @@ impl Exchange {
         }
     }
 
-    /// Takes the results of an [`Action::Ask`]; `None` for a member that has not answered.
+    /// Handles the results of an [`Action::Ask`]; `None` means that a member did not respond.
     pub fn handle_answers(
         &mut self,
         results: Vec<(Member, Option<PeerAnswer>)>,
@@ -116,7 +118,7 @@ impl Exchange {
         };
     }
 
-    /// Takes the result of an [`Action::Store`].
+    /// Handles the result of an [`Action::Store`].
     pub fn handle_stored(&mut self, is_stored: bool, table: &Table, seen: &Observation) {
         self.has_failed_to_store = !is_stored;
         self.stage = Stage::Fetching(seen.partners(), table.offered(seen));

@@ -1,4 +1,4 @@
-//! The homes of data on disk, so that they outlast a restart of all agents and the loss of a home.
+//! Persists the homes table, so that it survives a restart of all agents and the loss of a home.
 
 use std::{net::IpAddr, ops::Range};
 
@@ -9,18 +9,18 @@ use sys::files::state_file::{Kind, StateDirectory, StateFile};
 pub(crate) const FILE: StateFile = StateFile {
     name: "homes.json",
     version: 1,
-    // A full table with the longest names.
+    // Fits a full table with names of maximum length.
     bytes_max: 8 << 20,
     kind: Kind::Plain,
     loss: "the agent must learn from other agents which hosts have the data of stateful services",
 };
 
-/// Content of the file.
+/// Contents of `homes.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredHomes {
-    /// The table.
+    /// The homes table.
     pub homes: Homes,
-    /// The host and cluster for which it is valid.
+    /// The host and cluster for which the table is valid.
     #[serde(flatten)]
     pub origin: Origin,
 }
@@ -31,25 +31,28 @@ pub struct Origin {
     /// The name that this host has in the table.
     pub(crate) host: String,
     pub(crate) address: Option<IpAddr>,
-    /// Identity of the cluster in which the generations count.
+    /// ID of the cluster that the table's generation numbers belong to.
     pub(crate) cluster: Option<String>,
     /// Whether this machine is a [copy](super::machine_copy) of that host.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_copy: bool,
-    /// The stored address of a home that has started at another one, until the end of its probation.
+    /// If this host is a home and has started at a new address: its stored address. Kept until the
+    /// host has checked whether it is a machine copy.
     #[serde(skip)]
     pub former_address: Option<IpAddr>,
-    /// The end of the agent that has written the file; missing while it runs.
+    /// When the agent that wrote the file stopped; absent while that agent is running.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(crate) stopped: Option<Timestamp>,
-    /// The time in which an agent has used the state directory, but not this file: one of an earlier version.
+    /// The period during which an older agent version, which ignores this file, used the state
+    /// directory.
     #[serde(skip)]
     pub(crate) downgrade: Option<Range<Timestamp>>,
 }
 
-/// Returns the table that the previous agent has left on the host with this name and address. Blocks.
+/// Loads the table that the previous agent stored on the host with this name and address. Blocks.
 pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHomes {
-    // With another name and another address, this host was made from an image of the writer.
+    // If both name and address differ, this host was cloned from an image of the host that wrote
+    // the file.
     let is_own = |StoredHomes { origin, .. }: &StoredHomes| {
         origin.host == name || (origin.address == Some(address) && !origin.is_copy)
     };
@@ -73,7 +76,8 @@ pub fn load(directory: &StateDirectory, name: &str, address: IpAddr) -> StoredHo
     stored
 }
 
-/// Every version with Compose writes its history soon after the start of an instance on any host.
+/// Returns when the history file was last written. Every version that supports Compose writes it
+/// soon after an instance starts on any host.
 fn last_event(directory: &StateDirectory) -> Option<Timestamp> {
     let history = directory.path()?.join("history.jsonl").metadata().ok()?;
     Some(history.modified().ok()?.into())

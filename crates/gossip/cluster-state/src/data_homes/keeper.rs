@@ -1,4 +1,5 @@
-//! The effects of the state machines of homes: observations, questions to peers, the file, and the table for the routes.
+//! Performs the I/O for the homes state machines: observes the cluster, queries peers, writes the
+//! file, and publishes the table for routing.
 
 use std::{
     net::IpAddr,
@@ -22,7 +23,7 @@ use super::{
 };
 use crate::{peer_query, readiness, writer::now};
 
-/// Access to the homes of this agent and its peers.
+/// Keeps this agent's homes table in sync with its peers, and records decisions in it.
 #[derive(Debug, Clone)]
 pub struct HomeKeeper {
     gossip: Handle,
@@ -30,12 +31,13 @@ pub struct HomeKeeper {
     host_tx: watch::Sender<LocalHost>,
     directory: StateDirectory,
     table: Arc<Mutex<Table>>,
-    /// The content of the file. Locked during a write, so that no older table follows a newer one.
+    /// The file's contents. Locked during a write, so that an older table never overwrites a newer
+    /// one.
     stored: Arc<tokio::sync::Mutex<StoredHomes>>,
 }
 
 impl HomeKeeper {
-    /// Puts the stored homes into use. Routing then waits for [`Self::keep`].
+    /// Publishes the stored homes. Routing then waits until [`Self::keep`] has synced them.
     pub fn new(
         gossip: Handle,
         views_rx: watch::Receiver<Arc<View>>,
@@ -58,18 +60,19 @@ impl HomeKeeper {
         }
     }
 
-    /// The current table. A view may not have it yet.
+    /// Returns the current table, which may be newer than the one in the latest view.
     pub fn homes(&self) -> Arc<Homes> {
         self.host_tx.borrow().homes.clone()
     }
 
-    /// Returns the answer to a question of another agent.
+    /// Responds to another agent's query for the homes table.
     pub fn answer(&self, question: &PeerQuestion) -> PeerAnswer {
         self.step(|table, seen| table.handle_question(question, seen))
     }
 
-    /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not confirmed it, which is this
-    /// one if it could not store the decision. `client` is the machine that has asked for it, unless that is this one.
+    /// Makes `host` the home of a service, or forgets the home. Returns the agents that have not
+    /// confirmed it, including this one if it could not store the decision. `client` is the address
+    /// of the requesting machine, or `None` for a local request.
     ///
     /// # Errors
     /// If the table cannot hold the decision.
@@ -90,8 +93,8 @@ impl HomeKeeper {
         self.run(exchange).await
     }
 
-    /// Compares the table with the homes themselves. Returns those that are members and do not answer, as in the seconds
-    /// before a death is noticed.
+    /// Syncs the table with the hosts that are homes. Returns those that are still members but do
+    /// not respond, as in the seconds before a failure is detected.
     pub async fn silent_homes(&self) -> Vec<String> {
         let (homes, mut members) = (self.homes(), self.observe().partners());
         members.retain(|member| homes.hosts().any(|(_, host)| host == member.name));
@@ -99,12 +102,12 @@ impl HomeKeeper {
         self.run(exchange).await.unwrap_or_default()
     }
 
-    /// Names of the members that run an earlier version of this program, which does not know homes.
+    /// Names of the members whose agent version is too old to support homes.
     pub fn older_agents(&self) -> Vec<String> {
         self.observe().older_agents()
     }
 
-    /// Keeps the table in agreement with peers, and stores it after each change and at `shutdown`.
+    /// Keeps the table in sync with peers, and stores it after each change and at `shutdown`.
     pub async fn keep(self, seed: u64, shutdown: CancellationToken) {
         let compare = self.compare_when_due(seed);
         let store = async {
@@ -142,7 +145,8 @@ impl HomeKeeper {
         }
     }
 
-    /// Runs one step of a state machine. Publishes its change under the lock, so that no older table follows a newer one.
+    /// Runs one step of a state machine. Publishes the result while holding the lock, so that an
+    /// older table is never published after a newer one.
     fn step<T>(&self, step: impl FnOnce(&mut Table, &Observation) -> T) -> T {
         let mut table = lock(&self.table);
         let result = step(&mut table, &self.observe());
@@ -173,7 +177,8 @@ impl HomeKeeper {
         is_written
     }
 
-    /// Returns the result of [`Action::Finish`]. Only an exchange with a decision can fail.
+    /// Drives `exchange` to completion and returns the result of its [`Action::Finish`]. Only an
+    /// exchange with a decision can fail.
     async fn run(&self, mut exchange: Exchange) -> Result<Vec<String>, HomeError> {
         let from = self.views_rx.borrow().catalog.hostname.clone();
         loop {
@@ -199,7 +204,8 @@ impl HomeKeeper {
     async fn compare_when_due(&self, seed: u64) {
         let mut views_rx = self.views_rx.clone();
         let mut members_rx = self.gossip.members_changed();
-        // Before that, the members may be only some that have started together with this one.
+        // Until the join has finished, the only known members may be hosts that started together
+        // with this one.
         if !readiness::join_ends(&mut views_rx).await {
             return;
         }

@@ -1,11 +1,13 @@
-//! Copies of a home's machine, such as a snapshot that boots beside the original.
+//! Detects a clone of a home's machine, such as a VM snapshot that boots next to the original.
 //!
-//! A home that starts at another address has moved, or is a copy. Only an answer under its name from the former address tells
-//! them apart. The original may be booting too, so the host asks for [`PROBATION`]. Its file keeps the former address for that
-//! time, and so a rename by cloud-init takes no home along either.
+//! A home that starts at a new address has either moved or is a copy. The only way to tell is
+//! whether an agent with the same name responds at the former address. The original may be booting
+//! too, so the host keeps asking for [`PROBATION`]. Its file keeps the former address during that
+//! time, so a copy that cloud-init renames does not inherit any home either.
 //!
-//! A copy joins no cluster, where it would take the name as soon as the original restarts. It only tells the members that
-//! it exists. Its own containers reach its own data, as a test of the backup needs.
+//! A copy joins no cluster, because it would take over the name as soon as the original restarts.
+//! It only tells the members that it exists. Its own containers reach its own data, which is what a
+//! backup test needs.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -23,24 +25,27 @@ use tokio::{
 
 use crate::peer_query::{self, Topic};
 
-/// An original that returns later than this is more likely the outdated one, as after a restore.
+/// How long to look for the original machine. An original that returns later is more likely to be
+/// the outdated one, as after a restore.
 const PROBATION: Duration = Duration::from_secs(600);
 const ASK_INTERVAL: Duration = Duration::from_secs(2);
 const NOTICE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time for which a member shows a copy after its last notice.
+/// How long a member keeps reporting a copy after the copy's last notice.
 const NOTICE_SHOWN: Duration = Duration::from_secs(60);
-/// Maximum number of members that get the notice. All of them may be silent, and still the round has to fit into that time.
+/// Maximum number of members to notify. Even if all of them time out, one round must fit into
+/// [`NOTICE_SHOWN`].
 const NOTIFIED_MAX: usize = 20;
 
-/// A host, as it introduces itself. The answer is whether the other one has the same name.
+/// A query in which a host introduces itself. The response says whether the receiver has the same
+/// name.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Namesake {
-    /// Its name. The first key selects the [`Topic`].
+    /// The sender's name. Must come first: the first JSON key selects the [`Topic`].
     #[serde(rename = "namesake")]
     pub name: String,
-    /// Its advertised address.
+    /// The sender's advertised address.
     pub address: IpAddr,
-    /// Whether it knows that it is a copy.
+    /// Whether the sender knows that it is a copy.
     pub is_copy: bool,
 }
 
@@ -51,9 +56,10 @@ impl peer_query::Question for Namesake {
 }
 
 impl Namesake {
-    /// Returns this host's answer to another. A copy goes to `copies_tx`, for [`report`].
+    /// Returns whether this host is the original of `other`. If `other` is a copy, it is sent to
+    /// `copies_tx` for [`report`].
     pub fn answer(&self, other: Self, copies_tx: &watch::Sender<Option<Self>>) -> bool {
-        // The former address of a host with several ones still leads to itself.
+        // On a host with several addresses, the former address still leads to the host itself.
         let is_original = !self.is_copy && other.name == self.name && other.address != self.address;
         if other.is_copy && !self.is_copy {
             copies_tx.send_replace(Some(other));
@@ -61,7 +67,7 @@ impl Namesake {
         is_original
     }
 
-    /// Whether another agent with this name answers at an address.
+    /// Whether another agent with this name responds at `address`.
     pub async fn has_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         matches!(
             peer_query::ask_at(gossip, &self.name, address, self).await,
@@ -69,7 +75,7 @@ impl Namesake {
         )
     }
 
-    /// The same within the time of probation.
+    /// Retries [`Self::has_original_at`] until it succeeds or [`PROBATION`] has passed.
     pub async fn awaits_original_at(&self, gossip: &Handle, address: SocketAddr) -> bool {
         let found = async {
             while !self.has_original_at(gossip, address).await {
@@ -79,7 +85,7 @@ impl Namesake {
         timeout(PROBATION, found).await.is_ok()
     }
 
-    /// Reports this copy here and to these members, without end.
+    /// Reports that this machine is a copy, both locally and to `members`. Never returns.
     pub async fn notify(self, gossip: Handle, members: Vec<SocketAddr>) {
         let mut reporter = Reporter::default();
         reporter.set([self.problem()]);
@@ -103,7 +109,7 @@ impl Namesake {
     }
 }
 
-/// Shows the last copy that has given notice, while it does so.
+/// Reports the most recent machine copy as a problem, for as long as it keeps sending notices.
 pub async fn report(mut copies_rx: watch::Receiver<Option<Namesake>>) {
     let mut reporter = Reporter::default();
     loop {

@@ -1,11 +1,13 @@
-//! Agreement of the agents on the [`catalog::Homes`] of data, and the decisions that add to them.
+//! Replicates the [`catalog::Homes`] table (which host has each service's data) between agents, and
+//! records new decisions in it.
 //!
-//! Records could not carry a home, since it must outlast its instance and its host. So each agent stores the whole table, in
-//! [`catalog::LocalHost::homes`], and compares it with those of a few members: soon after its start, a change or a new member, and
-//! then less and less often. A cluster without homes sends nothing after the start.
+//! Service records cannot carry a home, since a home must outlive its instance and its host. So
+//! each agent stores the whole table, in [`catalog::LocalHost::homes`], and compares it with those
+//! of a few members: soon after startup, a change or a new member, and then less and less often. A
+//! cluster without homes sends nothing after startup.
 //!
-//! [`Agreement`] begins those rounds, and an [`Exchange`] runs each of them, or an operator's decision, on the host's [`Table`].
-//! These three are pure. [`HomeKeeper`] carries out their effects.
+//! [`Agreement`] schedules those rounds. An [`Exchange`] runs one round, or one operator's
+//! decision, on the host's [`Table`]. These three are pure; [`HomeKeeper`] performs their I/O.
 
 mod agreement;
 mod downgrade;

@@ -1,4 +1,4 @@
-//! What the keeper of homes knows about its host and its cluster at one time. Pure.
+//! A snapshot of the host and cluster state that the homes state machines need. Pure.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -8,10 +8,10 @@ use routes::View;
 
 use crate::member_meta::{self, Feature, Kind, MemberMeta};
 
-/// The facts that come with each input of the state machines of homes.
+/// The host and cluster state passed with each input to the homes state machines.
 #[derive(Debug)]
 pub struct Observation {
-    /// The catalog and the routes, which may follow an older table.
+    /// The catalog and the routes, which may still be based on an older homes table.
     pub view: Arc<View>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
@@ -19,7 +19,7 @@ pub struct Observation {
     pub address: Option<IpAddr>,
     /// Whether this host is detached.
     pub is_detached: bool,
-    /// The time.
+    /// The current time.
     pub now: Now,
 }
 
@@ -32,7 +32,7 @@ impl Observation {
         self.members.iter().find(|member| member.name == name)
     }
 
-    /// The other members that keep homes.
+    /// Returns the other members that support homes.
     pub(super) fn partners(&self) -> Vec<Member> {
         let is_partner = |member: &&Member| member.name != self.hostname() && keeps_homes(member);
         self.members.iter().filter(is_partner).cloned().collect()

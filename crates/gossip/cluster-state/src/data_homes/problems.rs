@@ -1,11 +1,11 @@
-//! The texts about homes that only an agent's comparisons reveal. Pure.
+//! Problems with homes that an agent finds while syncing the table with peers. Pure.
 
 use catalog::HomeError;
 use problem::Problem;
 use routes::DATA_PART;
 use sys::text::some_of;
 
-/// Returns the warning about agents that cannot follow a home.
+/// Builds the warning about agents that are too old to support homes.
 pub fn older_agents_problem(hosts: &[String]) -> Problem {
     let what = format!("agents before 0.5.0 run on {}", some_of(hosts));
     Problem::warning(DATA_PART, what)

@@ -10,24 +10,24 @@ use rand::{RngExt as _, seq::SliceRandom as _};
 use rand_pcg::Pcg64Mcg;
 use sys::backoff::Backoff;
 
-/// Pauses between comparisons, from the last change on.
+/// Backoff between sync rounds; reset on every change.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(250), Duration::from_secs(60));
-/// Longest pause of a detached host, which no member can tell of a change.
+/// Maximum delay between rounds on a detached host, since no member can notify it of a change.
 const DETACHED_PAUSE_MAX: Duration = Duration::from_secs(5);
-/// Number of members that an agent asks after its start or a change, and at other times.
+/// Number of peers per round: after startup or a change, and in routine rounds.
 const URGENT_PARTNERS: usize = 8;
 const ROUTINE_PARTNERS: usize = 2;
 
-/// Times and partners of the comparisons.
+/// Decides when the next sync round runs, and with which peers.
 #[derive(Debug)]
 pub(super) struct Rounds {
-    /// Time of the next one; `None` while there is nothing to compare.
+    /// When the next round is due; `None` while there is nothing to sync.
     pub(super) due: Option<Instant>,
     pauses: Backoff,
     is_urgent: bool,
-    /// Names of the members that keep homes.
+    /// Names of the members that support homes.
     known: BTreeSet<String>,
-    /// Those of them that have appeared since the last round.
+    /// The members in `known` that have appeared since the last round.
     new: BTreeSet<String>,
 }
 
@@ -56,8 +56,9 @@ impl Rounds {
         self.due = Some(now + pause);
     }
 
-    /// Notes the current members. A new one may come from a partition. In a large cluster only a few agents ask it, but the
-    /// host that returns sees all as new.
+    /// Records the current members. A new member may be returning from a partition, so it triggers
+    /// a round. In a large cluster only a few agents query it, but the returning host sees all
+    /// members as new.
     pub(super) fn meet(&mut self, partners: Vec<Member>, rng: &mut Pcg64Mcg, now: Instant) {
         let current = BTreeSet::from_iter(partners.into_iter().map(|member| member.name));
         let new = BTreeSet::from_iter(current.difference(&self.known).cloned());
@@ -69,7 +70,7 @@ impl Rounds {
         self.known = current;
     }
 
-    /// Returns the partners of this round: new members first, and otherwise any.
+    /// Returns the peers for this round: new members first, then random ones.
     pub(super) fn choose(&mut self, mut partners: Vec<Member>, rng: &mut Pcg64Mcg) -> Vec<Member> {
         let new = std::mem::take(&mut self.new);
         if self.known.is_empty() {

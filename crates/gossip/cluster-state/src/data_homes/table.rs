@@ -1,4 +1,5 @@
-//! This host's copy of the homes: what it offers to peers, takes from them, and decides. Pure.
+//! This host's copy of the homes table: shares it with peers, merges theirs, and records decisions.
+//! Pure.
 
 use std::{mem, net::IpAddr, sync::Arc, time::Duration};
 
@@ -14,14 +15,15 @@ use super::{
 };
 use crate::peer_query::{self, Topic};
 
-/// Shorter than the wait of a starting agent, so that one silent member does not hide the answers of the others.
+/// Timeout for a peer's response. Shorter than a starting agent waits for homes, so that one
+/// unresponsive member does not hide the other members' responses.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// The first key selects the [`Topic`].
+/// Query that compares homes tables by digest. The first JSON key selects the [`Topic`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerQuestion {
     pub(super) homes_digest: u64,
-    /// The table, if the peer lacks a part of it.
+    /// The sender's table, if the peer lacks part of it.
     pub homes: Option<Homes>,
 }
 
@@ -31,23 +33,23 @@ impl peer_query::Question for PeerQuestion {
     type Answer = PeerAnswer;
 }
 
-/// Answer of a peer.
+/// A peer's response to a [`PeerQuestion`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerAnswer {
-    /// The table, if it has another digest.
+    /// The peer's table, if its digest differs from the one in the query.
     pub homes: Option<Homes>,
 }
 
 /// A decision on the home of a service.
 #[derive(Debug)]
 pub struct Decision {
-    /// A name such as `shop/db`.
+    /// The service's name, such as `shop/db`.
     pub service: String,
     /// The new home; `None` to forget the home.
     pub host: Option<String>,
-    /// Its occasion.
+    /// Why the decision was made.
     pub reason: HomeReason,
-    /// The machine that has asked for it, unless that is this one.
+    /// Address of the machine that requested the decision; `None` for a local request.
     pub client: Option<IpAddr>,
 }
 
@@ -70,12 +72,14 @@ impl Table {
         }
     }
 
-    /// The homes. The pointer changes when they do; they have to be published and stored then.
+    /// Returns the homes. The `Arc` is replaced on every change; the caller must then publish and
+    /// store them.
     pub fn homes(&self) -> &Arc<Homes> {
         &self.homes
     }
 
-    /// Returns the next content of the file on the host at `address`, unless `stored` will do.
+    /// Returns the contents to write to the file on the host at `address`, or `None` if `stored` is
+    /// up to date or there are no homes.
     pub fn unstored(&self, stored: &StoredHomes, address: Option<IpAddr>) -> Option<StoredHomes> {
         let origin = Origin {
             address: self.origin.former_address.or(address),
@@ -89,7 +93,7 @@ impl Table {
         Some(StoredHomes { homes, origin })
     }
 
-    /// Returns the answer to a question of another agent.
+    /// Responds to another agent's query, after merging the table that it contains, if any.
     pub fn handle_question(&mut self, question: &PeerQuestion, seen: &Observation) -> PeerAnswer {
         if let Some(theirs) = &question.homes {
             self.receive(theirs, seen);
@@ -99,7 +103,8 @@ impl Table {
         PeerAnswer { homes }
     }
 
-    /// The table for peers. That of a host which comes from another cluster is held back until it has seen theirs.
+    /// Returns the table to share with peers. A host that comes from another cluster shares an
+    /// empty one until it has received theirs.
     pub(super) fn offered(&self, seen: &Observation) -> Arc<Homes> {
         if self.origin.cluster == seen.cluster() {
             self.homes.clone()
@@ -108,7 +113,7 @@ impl Table {
         }
     }
 
-    /// Takes the table of a peer.
+    /// Merges a peer's table, or adopts it if this host comes from another cluster.
     pub(super) fn receive(&mut self, theirs: &Homes, seen: &Observation) {
         let (mut homes, cluster) = (Homes::clone(&self.homes), seen.cluster());
         if self.origin.cluster == cluster {
@@ -160,7 +165,8 @@ impl Table {
         self.record_first_homes(seen);
     }
 
-    /// There is room for each service that the table knows. For the others, a full table is one of the problems.
+    /// Records a decision unless the table is full, which is reported as a problem elsewhere. A
+    /// service that is already in the table always fits.
     fn record_if_room(
         &mut self,
         service: String,
@@ -177,7 +183,7 @@ impl Table {
         let _ = self.record(&decision, seen);
     }
 
-    /// The volumes of a host stay when its name changes.
+    /// Moves this host's homes to its new name after a rename, since its volumes stay with it.
     fn follow_rename(&mut self, seen: &Observation) {
         let own = seen.hostname();
         let former = mem::replace(&mut self.origin.host, own.to_owned());
@@ -207,7 +213,8 @@ impl Table {
         let moves = copies.filter_map(|copy: &Service| {
             let records: Vec<_> = all().filter(|record| record.name == copy.name).collect();
             let successor = downgrade::successor(homes.get(&copy.name)?, &records)?;
-            // With a present agent there, the command would have recorded a move. So this is a mistaken `up`.
+            // A current agent on that host would have recorded a real move, so without an older
+            // agent this is a mistaken `up`.
             let had_older_agent = if *successor.hostname == *view.catalog.hostname {
                 let time = downgrade.as_ref()?;
                 (time.start.minus(downgrade::ROUNDING)..time.end).contains(&successor.created)
@@ -238,7 +245,8 @@ impl Table {
     }
 }
 
-/// Returns the services with data that have no recorded home, each with the host to which the routes lead.
+/// Returns the services with data that have no recorded home, each with the host that it is
+/// currently routed to.
 pub(super) fn homeless_services(view: &View, homes: &Homes) -> Vec<(String, String)> {
     let named = view.routes.named.iter();
     // The view may be older than a command to forget the home.

@@ -8,14 +8,15 @@ use sys::files::state_file::{Kind, StateDirectory, StateFile};
 
 use crate::join::known_members::KnownMembers;
 
-/// Maximum size of the instances in the file, and in an answer to a peer.
+/// Maximum total size of the instance records in the file, and in a response to a peer.
 const INSTANCES_BYTES_MAX: usize = 2 << 20;
 
 pub(crate) const FILE: StateFile = StateFile {
     name: "departed.json",
-    // Version 1 is a list, which has no place for the number. A later version has to be an object.
+    // Version 1 is a JSON list, which has no place for a version number. A later version must be an
+    // object.
     version: 1,
-    // The rest is for the hosts themselves, with the longest names.
+    // `INSTANCES_BYTES_MAX`, plus space for the host entries with names of maximum length.
     bytes_max: 3 << 20,
     kind: Kind::Plain,
     loss: "the agent knows the services of dead hosts only from other agents",
@@ -34,7 +35,8 @@ pub fn load(
     restore(stored.unwrap_or_default(), &members.lost(), now)
 }
 
-/// The stored members decide which entries are valid: they are dropped when the host may be in another cluster.
+/// Keeps only the entries of stored members. Those members are discarded when the host may have
+/// moved to another cluster.
 fn restore(mut stored: Vec<DepartedHost>, members: &[Lost], now: Timestamp) -> Vec<DepartedHost> {
     stored.retain(|host| members.iter().any(|member| member.name == host.name));
     // Earlier versions have stored only the members.
@@ -46,7 +48,7 @@ fn restore(mut stored: Vec<DepartedHost>, members: &[Lost], now: Timestamp) -> V
     stored
 }
 
-/// Returns the entry of a member of which only name and address are known.
+/// Builds a departed-host entry for a lost member, of which only name and address are known.
 pub(crate) fn of_lost(member: &Lost, now: Timestamp) -> DepartedHost {
     DepartedHost {
         name: member.name.clone(),
@@ -62,7 +64,8 @@ pub(crate) fn of_lost(member: &Lost, now: Timestamp) -> DepartedHost {
     }
 }
 
-/// Orders a list of hosts. If their instances are too large, the oldest deaths are without theirs.
+/// Sorts hosts by departure, newest first, and drops the instance lists that no longer fit into
+/// [`INSTANCES_BYTES_MAX`].
 pub(crate) fn bounded(mut hosts: Vec<DepartedHost>) -> Vec<DepartedHost> {
     hosts.sort_unstable_by_key(|host| Reverse(host.since));
     let mut room = INSTANCES_BYTES_MAX;

@@ -1,8 +1,9 @@
-//! Agreement of the agents on the hosts that have died or left, which gossip forgets within a minute.
+//! Replicates the list of hosts that have died or left, which gossip forgets within a minute.
 //!
-//! Each agent lists the departures that it sees. It compares its list with that of one peer after its start, when a host
-//! dies or returns, and periodically while one is dead. So a new agent learns of earlier deaths, all agents arrive at the
-//! latest contact, and one that was away learns that a host has left or was forgotten. A cluster without dead hosts sends
+//! Each agent lists the departures that it sees. It compares its list with that of one peer after
+//! its start, when a host dies or returns, and periodically while one is dead. So a new agent
+//! learns of earlier deaths, all agents agree on the time of last contact, and an agent that was
+//! offline learns that a host has left or was forgotten. A cluster without dead hosts sends
 //! nothing.
 
 pub mod departures_file;
@@ -30,17 +31,19 @@ use crate::{
     writer::{WriterCommand, now},
 };
 
-/// Delay after a change, in which others follow and peers learn of the same death.
+/// Delay after a change, so that further changes are batched and peers notice the same death.
 const CHANGE_DELAY: Duration = Duration::from_secs(1);
-/// Interval of comparisons while a host is dead, and after one has failed.
+/// Interval between comparisons with a peer while a host is dead, or after a failed comparison.
 const COMPARE_INTERVAL: Duration = Duration::from_secs(30);
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Time after the start in which the members of the previous agent have to appear.
+/// How long after startup the members known to the previous agent have to reappear before they
+/// count as dead.
 const APPEAR_WITHIN: Duration = Duration::from_secs(30);
-/// Average number of agents that ask the neighbour of a dead host. More would use up its connections.
+/// Average number of agents that query a dead host's predecessor in name order. More would exhaust
+/// its connections.
 const NEIGHBOUR_ASKERS: f64 = 32.0;
 
-/// The list of the asking agent, without instances.
+/// Query with the sender's list of departed hosts, without their instances.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerQuestion {
     departed: Vec<DepartedHost>,
@@ -52,12 +55,12 @@ impl peer_query::Question for PeerQuestion {
     type Answer = Vec<DepartedHost>;
 }
 
-/// Access to the departed hosts of this agent and its peers.
+/// Keeps this agent's list of departed hosts in sync with its peers.
 #[derive(Debug, Clone)]
 pub struct Departures {
-    /// Gossip, to ask the others.
+    /// Gossip handle, used to query peers.
     pub gossip: Handle,
-    /// The catalog, which has the list.
+    /// The published view, whose catalog contains the departed hosts.
     pub views_rx: watch::Receiver<Arc<View>>,
     /// Commands to the writer. Weak, because the writer ends with its last sender.
     pub commands_tx: mpsc::WeakSender<WriterCommand>,
@@ -75,17 +78,17 @@ impl Departures {
         }
     }
 
-    /// Returns the answer to a question of another agent, which is the entries that it lacks.
+    /// Responds to another agent's query with the entries that it lacks.
     pub fn answer(&self, PeerQuestion { mut departed }: PeerQuestion) -> Option<Vec<DepartedHost>> {
         let snapshot = self.snapshot();
         let news = news_for(&departed, &snapshot);
-        // Deaths are learned from answers, which have the instances.
+        // Deaths are only taken from responses, because those include the instances.
         departed.retain(|host| {
             let own = snapshot.departed.get(&*host.name);
             !host.is_dead() && is_valid(host) && own.is_none_or(|own| host.supersedes(own))
         });
         if !departed.is_empty() {
-            // Without an answer the peer knows that its list has not arrived.
+            // On failure, send no response, so the peer knows that its list was not merged.
             let commands_tx = self.commands_tx.upgrade()?;
             commands_tx
                 .try_send(WriterCommand::MergeDeparted(departed))
@@ -94,7 +97,8 @@ impl Departures {
         Some(departures_file::bounded(news))
     }
 
-    /// Sends a list to these members, and merges their answers. Returns the names of those without an answer.
+    /// Sends a list to these members and merges their responses. Returns the names of those that
+    /// did not respond.
     async fn compare(&self, members: Vec<Member>, departed: Vec<DepartedHost>) -> Vec<String> {
         let (from, question) = (self.snapshot().hostname.clone(), PeerQuestion { departed });
         let mut unanswered = Vec::new();
@@ -111,7 +115,8 @@ impl Departures {
         unanswered
     }
 
-    /// The other members that run this program, in any version.
+    /// Returns the other members that run this agent (any version), rather than Go Sidecar or other
+    /// software.
     fn other_agents(&self) -> Vec<Member> {
         let (own, mut members) = (self.snapshot().hostname.clone(), self.gossip.members());
         members
@@ -122,7 +127,7 @@ impl Departures {
     /// Declares that a dead host is gone for good: all agents treat it like one that has left. Returns the agents that
     /// have not confirmed this.
     pub async fn forget(&self, dead: &DepartedHost) -> Vec<String> {
-        // This host's clock may be behind that of the agent with the last contact.
+        // This host's clock may be behind that of the agent that last heard from the dead host.
         let since = now()
             .wall
             .max(dead.since)
@@ -146,7 +151,7 @@ impl Departures {
         self.compare(self.other_agents(), summary(&snapshot)).await
     }
 
-    /// Keeps the list in agreement with peers, and stores it after each change and at `shutdown`.
+    /// Keeps the list in sync with peers, and stores it after each change and at `shutdown`.
     pub async fn keep(self, directory: StateDirectory, seed: u64, shutdown: CancellationToken) {
         let exchange = async {
             tokio::join!(
@@ -189,7 +194,7 @@ impl Departures {
         let (mut compared, mut is_informed) = (Vec::new(), false);
         loop {
             sleep(CHANGE_DELAY).await;
-            // Expires old entries.
+            // An empty merge expires old entries.
             if !self.snapshot().departed.is_empty() {
                 self.command(WriterCommand::MergeDeparted(Vec::new())).await;
             }
@@ -247,8 +252,9 @@ impl Departures {
         }
     }
 
-    /// Lists the members of the previous agent that do not appear as dead, unless a peer can know better. After a power
-    /// failure of all hosts, no agent has seen the death of one that stays off.
+    /// Marks members known to the previous agent as dead if they do not reappear, unless a
+    /// longer-running peer would know better. After a power failure of all hosts, no agent has seen
+    /// the death of a host that stays off.
     async fn list_missing_members(&self) {
         let started = now().wall;
         sleep(APPEAR_WITHIN).await;
@@ -279,7 +285,7 @@ impl Departures {
     }
 }
 
-/// Whether the entry of a peer has a name that a member can have.
+/// Whether an entry received from a peer has a valid member name.
 fn is_valid(host: &DepartedHost) -> bool {
     (1..=NAME_BYTES_MAX).contains(&host.name.len())
 }
@@ -310,10 +316,11 @@ fn news_for(theirs: &[DepartedHost], snapshot: &Snapshot) -> Vec<DepartedHost> {
         .collect()
 }
 
-/// Chooses the agent to ask, among those in the order of their names.
+/// Chooses the peer to query. `agents` must be sorted by name.
 ///
-/// After a death it is the one before the dead host: each member probes the next by name once a second, and all others
-/// much less often in a large cluster. Otherwise it is preferably one that has run for longer than this agent.
+/// After a death, this is the dead host's predecessor by name: each member probes its successor
+/// once a second, and all others much less often in a large cluster. Otherwise an agent that has
+/// been running longer than this one is preferred.
 fn partner(
     mut agents: Vec<Member>,
     new_death: Option<&String>,

@@ -1,8 +1,9 @@
-//! Facts that end the wait for a [silent host](catalog::SilentHost) early: it was expelled, another member has its address, or
-//! the machine there answers without an agent.
+//! Stops waiting for a [silent host](catalog::SilentHost) early if it was expelled, another member
+//! has its address, or the machine at that address is up but runs no agent.
 //!
-//! Such a machine is not interrupted. Its agent has ended, it has rebooted, or it is another one. No agent checks the instances
-//! there, and their ports may belong to other programs.
+//! Such a machine is not merely cut off: its agent has exited, it has rebooted, or it is a
+//! different machine. No agent health-checks its instances, and their ports may belong to other
+//! processes.
 
 use std::{io::ErrorKind, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -17,12 +18,12 @@ use tokio::{
 
 use crate::{departures::Departures, writer::WriterCommand};
 
-/// Shortest interval of the tests, and time for the answer of the gossip port.
+/// Minimum interval between probes, and the connect timeout for the gossip port.
 const TEST_INTERVAL: Duration = Duration::from_secs(1);
-/// Maximum hosts under test. The others are awaited for the full time.
+/// Maximum number of hosts to probe. For the others, the full grace period applies.
 const TESTED_MAX: usize = 64;
 
-/// Tests the silent hosts, until the writer ends.
+/// Probes the silent hosts until the writer task exits.
 pub async fn watch(departures: Departures, is_expelled: impl Fn(&str) -> bool) {
     let mut views_rx = departures.views_rx.clone();
     let has_silent = |view: &Arc<View>| !view.catalog.silent.is_empty();
@@ -53,7 +54,8 @@ async fn test(departures: &Departures, name: Arc<str>, host: &SilentHost) {
 }
 
 async fn runs_without_agent(host: &SilentHost) -> bool {
-    // This test comes first: a host that returns in between must not look like one that drops only gossip.
+    // Probe the instance first: a host that comes back between the two probes must not look like
+    // one that only drops gossip traffic.
     let serves = match instance_port(host) {
         Some(port) => matches!(
             timeout(TEST_INTERVAL / 2, half_open::test(port)).await,

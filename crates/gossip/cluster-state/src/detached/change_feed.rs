@@ -1,8 +1,10 @@
-//! Changes for hosts that others cannot reach: a member holds each request until it has news, and replies with the records that
-//! have changed. [`super::follower`] is the other side.
+//! Long-poll feed of catalog changes for hosts that others cannot reach: a member holds each
+//! request until something changes, then replies with the changed records. [`super::follower`] is
+//! the client.
 //!
-//! A member keeps no state for a follower. It keeps the last snapshots that it has served, which share most of their memory
-//! with the catalog, and finds a follower's by the root of its digest. Gossip adds the member table if that has changed.
+//! A member keeps no per-follower state. It keeps the last snapshots that it served, which share
+//! most of their memory with the catalog, and finds a follower's snapshot by its digest root. The
+//! gossip layer adds the member table if that has changed.
 
 use std::{
     collections::VecDeque,
@@ -23,22 +25,23 @@ use crate::{
     writer::now,
 };
 
-/// Longest time for which a request is held. A follower notices a silent member soon after it, and an idle request costs about
-/// 1 kB with its connection.
+/// Maximum time that a long-poll request is held. A follower notices an unresponsive member soon
+/// after this, and an idle request costs about 1 kB including its connection.
 pub(crate) const HOLD: Duration = Duration::from_secs(5);
-/// Maximum number of held requests. Others are answered at once, and their hosts ask every [`HOLD`].
+/// Maximum number of held requests. Further requests get an immediate response, and their hosts
+/// poll every [`HOLD`].
 const HELD_MAX: usize = 128;
 /// Number of served snapshots that are kept.
 const SERVED_MAX: usize = 32;
 
-/// Answers the requests of followers.
+/// Serves followers' long-poll requests for catalog changes.
 #[derive(Debug)]
 pub struct Feed {
     view_rx: watch::Receiver<Arc<View>>,
     /// Set once gossip has started.
     gossip: OnceLock<Handle>,
     held: Semaphore,
-    /// The newest one first.
+    /// Recently served snapshots, newest first.
     served: Mutex<VecDeque<Arc<Snapshot>>>,
 }
 
@@ -53,9 +56,9 @@ impl Feed {
         }
     }
 
-    /// Begins to answer.
+    /// Starts serving requests.
     pub fn start(&self, gossip: Handle) {
-        // Gossip starts once.
+        // Cannot fail: gossip is started only once.
         let _ = self.gossip.set(gossip);
     }
 
@@ -63,13 +66,13 @@ impl Feed {
     pub(crate) fn hold(&self, request: &Bytes) -> Option<BoxFuture<'_, bool>> {
         let position = Position::of_request(request)?;
         Some(Box::pin(async move {
-            // A follower would take the catalog of a starting agent for the cluster's.
+            // A follower would mistake a starting agent's incomplete catalog for the cluster's.
             let is_routing = self.view_rx.borrow().is_routing;
             let Some(gossip) = self.gossip.get().filter(|_| is_routing) else {
                 return false;
             };
             if let Ok(_permit) = self.held.try_acquire() {
-                // Without news, the reply tells the follower that it is current.
+                // If nothing changes in time, the reply tells the follower that it is up to date.
                 let _ = tokio::time::timeout(HOLD, self.await_news(gossip, position)).await;
             }
             true
@@ -93,7 +96,8 @@ impl Feed {
         }
     }
 
-    /// Returns the reply to a follower at `position`. The follower computes the digest of a table that comes with it.
+    /// Returns the reply to a follower at `position`. If a member table accompanies the reply, the
+    /// follower computes that table's digest itself.
     pub(crate) fn reply(&self, position: Position) -> Option<Bytes> {
         let gossip = self.gossip.get()?;
         let catalog = self.view_rx.borrow().catalog.clone();
@@ -104,11 +108,12 @@ impl Feed {
     }
 }
 
-/// Returns the records of `catalog`, which is at `position`, for a follower that has `base`.
+/// Builds the update that takes a follower from `base` to `catalog`, which is at `position`.
 pub fn news(base: Option<&Snapshot>, catalog: &Snapshot, position: Position) -> Message {
     let changed = base.and_then(|base| changed_records(base, catalog));
     let is_whole = changed.is_none();
-    // With the tombstones, since a follower in gossip keeps the records that a reply lacks.
+    // Include tombstones, since a follower that is still in gossip keeps records missing from a
+    // reply.
     let all = || Vec::from_iter(catalog.hosts.values().flat_map(|host| host.written()));
     let records = changed.unwrap_or_else(all).into_iter();
     let records = Vec::from_iter(records.map(|record| json::encode_service(record)));
@@ -128,8 +133,9 @@ fn position_of(catalog: &Snapshot, members: u64, gossip: &Handle) -> Position {
     }
 }
 
-/// Adds `current` to the served snapshots, and returns the one that a follower at `position` has. One with the same root is as
-/// good as that: the follower may have its records from another member.
+/// Adds `current` to the served snapshots, and returns the one that a follower at `position` has.
+/// Any snapshot with the same digest root will do, as the follower may have got its records from
+/// another member.
 fn base_of(
     served: &mut VecDeque<Arc<Snapshot>>,
     current: &Arc<Snapshot>,

@@ -1,4 +1,5 @@
-//! The state machine of the attachment: the times of the tests, the choice of peers, and the conclusions. Pure.
+//! State machine for this host's attachment: schedules reachability tests, chooses the peers, and
+//! evaluates their reports. Pure.
 //!
 //! | from | event | to |
 //! |---|---|---|
@@ -10,14 +11,15 @@
 //! | doubtful, detached | a lost member reports a success, see [`super::path_search`] | partly reached |
 //! | detached | it gets its first instance, and pings used to arrive | doubtful |
 //! | detached | the catalog is stale, and a host connects or [`STALE_MAX`] passes | member |
-//! | detached | no member can test it, and a pause of [`TRIALS`] has passed | member |
+//! | detached | no member can test it, and a backoff of [`TRIALS`] has passed | member |
 //!
-//! Only positive evidence detaches: peers that this host reaches report that they cannot connect back. A partition or an
-//! overloaded host yields no report at all. One success outweighs all failures, unless the path [carries no
-//! service](Decision::is_useless).
+//! Only positive evidence detaches: peers that this host reaches report that they cannot connect
+//! back. A partition or an overloaded host yields no report at all. One success outweighs all
+//! failures, unless the path [carries no service](Decision::is_useless).
 //!
-//! The fault may also be that of one port, and detaching would then withdraw services that work. So a host with instances
-//! detaches only if no ping reaches it either, which makes the members declare it dead anyway.
+//! The fault may also affect only one port, and detaching would then withdraw services that work.
+//! So a host with instances detaches only if no ping reaches it either, which makes the members
+//! declare it dead anyway.
 
 use std::{
     collections::{BTreeSet, VecDeque},
@@ -36,49 +38,54 @@ use crate::{
     reachability::{AnnouncedEndpoint, ReachReport, Reports, endpoints, has_instances},
 };
 
-/// Interval of the observations of a member, and of any other host.
+/// Interval between observations: in the `Member` state, and in any other state.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const CHECK_INTERVAL_IN_DOUBT: Duration = Duration::from_millis(500);
-/// Time between rounds while all is reachable, and after a failure. No event tells that a failure is over.
+/// Time between test rounds: while everything is reachable, and after a failure. Polling is needed
+/// because no event signals recovery.
 const ROUND_INTERVAL: Duration = Duration::from_secs(90);
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
-/// Peers asked after a change or a failure, and before this host detaches. One peer is enough to confirm a result.
+/// Number of peers asked after a change or a failure, and before this host detaches. One peer is
+/// enough to confirm an earlier result.
 const PEERS_PER_ROUND: usize = 3;
 const PEERS_IN_DOUBT: usize = 8;
-/// Time for which all tests must fail before a host detaches that was reachable at its address. A new host needs two tests.
+/// How long all tests must fail before a previously reachable host detaches. A new host detaches
+/// after two failed tests.
 const OUTAGE_MIN: Duration = Duration::from_secs(30);
-/// Time for which a host stays detached without an answer of a member.
+/// How long a host stays detached without a response from any member.
 const STALE_MAX: Duration = Duration::from_secs(60);
-/// Pauses before a host attaches on trial, while no member can test it. The members log each failed trial.
+/// Backoff between trial attempts to rejoin gossip while no member can test this host. The members
+/// log each failed attempt.
 const TRIALS: Backoff = Backoff::new(Duration::from_secs(300), Duration::from_secs(24 * 3600));
-/// Maximum number of peers that are remembered for a success.
+/// Maximum number of peers remembered as having reached this host.
 const REACHED_BY_MAX: usize = 256;
 
-/// An effect that the decision asks for.
+/// An action that [`Decision`] asks its driver to perform.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
-    /// Ask a peer for a test, and pass the result to [`Decision::handle_report`], also after a timeout.
+    /// Ask a peer for a reachability test, and pass the result to [`Decision::handle_report`], even
+    /// after a timeout.
     Ask(Peer, Purpose),
     /// Prefer these members for fetching: their gossip does not arrive.
     Follow(Vec<SocketAddr>),
-    /// Give a new attachment to gossip and the follower.
+    /// Notify gossip and the follower of the new attachment state.
     Change(Attachment),
-    /// Exchange tables with a host that reaches this one.
+    /// Exchange member tables with a host that can reach this one.
     Join(SocketAddr),
-    /// Show these reports in place of the previous ones.
+    /// Publish these reports, replacing the previous ones.
     Publish(Reports),
 }
 
-/// The reason of a request.
+/// Why a reachability test was requested.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
-    /// The round with this number. Its reports are judged together.
+    /// Part of the round with this number, whose reports are evaluated together.
     Round(usize),
-    /// A search. Only a success has an effect.
+    /// Part of a search for a path to lost members. Only a success has an effect.
     Search,
 }
 
-/// The subjects of a round. A change of one makes the next round due.
+/// The address and endpoints that a round tests. Any change triggers the next round.
 #[derive(Debug, PartialEq, Eq)]
 struct Subjects {
     address: SocketAddr,
@@ -90,13 +97,13 @@ struct Subjects {
 #[derive(Debug)]
 struct Round {
     peers: Vec<Peer>,
-    /// Whether a single peer is to confirm the last result.
+    /// Whether the round asks only a single peer, to confirm the last result.
     is_routine: bool,
     outstanding: usize,
     reports: Reports,
 }
 
-/// The attachment, and the results that led to it.
+/// State machine that derives this host's [`Attachment`] from reachability tests.
 #[derive(Debug)]
 pub struct Decision {
     attachment: Attachment,
@@ -107,7 +114,8 @@ pub struct Decision {
 
     round: Option<Round>,
     round_number: usize,
-    /// Subjects, counts, reports and end of the last round, and the pause after it.
+    /// The last round's targets, probe counts, reports and end time, and the delay until the next
+    /// round.
     tested: Option<Subjects>,
     at_last_round: ProbeCounts,
     reports: Reports,
@@ -151,12 +159,12 @@ impl Decision {
         }
     }
 
-    /// The present state.
+    /// The current attachment state.
     pub fn attachment(&self) -> Attachment {
         self.attachment
     }
 
-    /// Returns the next effect. Poll until `None` after every input.
+    /// Returns the next action. Poll until `None` after every input.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
@@ -169,7 +177,7 @@ impl Decision {
         }
     }
 
-    /// Takes a new observation, and starts the tests that are due.
+    /// Handles a new observation, and starts the tests that are due.
     pub fn handle_timeout(&mut self, seen: Observation, now: Instant) {
         let is_called = seen.counts.exchanges != self.seen.counts.exchanges;
         self.observe(seen, now);
@@ -183,7 +191,7 @@ impl Decision {
         }
     }
 
-    /// Takes the result of an [`Action::Ask`]; `None` if the peer has not answered.
+    /// Handles the result of an [`Action::Ask`]; `None` if the peer did not respond.
     pub fn handle_report(
         &mut self,
         peer: Peer,
@@ -223,7 +231,7 @@ impl Decision {
         self.seen_at = now;
     }
 
-    /// Whether a detached host attaches without a test.
+    /// Whether a detached host must rejoin gossip without a successful test.
     fn must_attach(&self, is_called: bool, now: Instant) -> bool {
         match self.stale_since {
             Some(since) => is_called || now >= since.max(self.since) + STALE_MAX,
@@ -231,7 +239,7 @@ impl Decision {
         }
     }
 
-    /// Joins a host that has passed the test of a search.
+    /// Joins a host that reached this one during a path search.
     fn handle_found(&mut self, peer: &Peer, report: &ReachReport, now: Instant) {
         if self.is_useless(&peer.name, report) {
             return;
@@ -262,7 +270,7 @@ impl Decision {
         let is_same = self.tested == subjects;
         let is_accused = self.seen.counts.refutations != self.at_last_round.refutations;
         let pause = match (is_same, is_accused) {
-            // Instances may change all the time.
+            // Instances may change constantly, so keep a minimum delay.
             (false, _) => self.pause.min(CHECK_INTERVAL / 2),
             (true, true) => self.pause.min(RETRY_INTERVAL),
             (true, false) => self.pause,
@@ -289,7 +297,7 @@ impl Decision {
         self.end_round_if_complete(now);
     }
 
-    /// Returns the peers of the next round. Members of the same rank take turns.
+    /// Returns the peers for the next round. Equally suitable members are used round-robin.
     fn choose_peers(&self, is_routine: bool) -> Vec<Peer> {
         let mut peers = Vec::from_iter(self.seen.testers(self.attachment == Detached));
         let first = self.round_number.checked_rem(peers.len());
@@ -312,13 +320,13 @@ impl Decision {
                 }
                 PEERS_PER_ROUND
             }
-            // The peers come first whose success would count, and is likely.
+            // Prefer peers whose success would count and is likely.
             Doubtful => {
                 peers.sort_by_key(|peer| (!is_needed(peer), !self.reached_by.contains(&peer.name)));
                 PEERS_IN_DOUBT
             }
             Detached if self.seen.has_instances() => PEERS_PER_ROUND,
-            // This is the lasting state of a laptop, so it has to be cheap.
+            // A laptop stays in this state permanently, so it has to be cheap.
             Detached => {
                 peers.sort_by_key(|peer| !is_needed(peer));
                 1
@@ -338,13 +346,14 @@ impl Decision {
         }
         self.record(round.reports);
         let (before, next) = (self.attachment, self.next_attachment(has_asked, now));
-        // A host in gossip misses the changes of just these peers. A detached one may follow any member.
+        // A host in gossip misses only these peers' changes. A detached host may follow any member.
         let has_failed = |peer: &&Peer| next != Detached && self.last_result(peer) == Some(false);
         let unreaching = round.peers.iter().filter(has_failed);
         let unreaching = unreaching.map(|peer| peer.address).collect();
         self.actions.push_back(Action::Follow(unreaching));
         self.change(next, now);
-        // Without a report, the previous result stands. A broken path is forgotten with its peer.
+        // Without a report, the previous result stands. A broken path is forgotten once its peer is
+        // gone.
         if !self.reports.is_empty() || before == PartlyReached {
             self.actions
                 .push_back(Action::Publish(self.reports.clone()));
@@ -375,13 +384,13 @@ impl Decision {
         reports.any(|report| !report.instances.is_empty())
     }
 
-    /// Replaces the reports by those of a round that count.
+    /// Replaces the stored reports with the relevant reports of a round.
     fn record(&mut self, reports: Reports) {
         let is_one_way = self.seen.counts.show_one_way_path(&self.at_last_ping);
         self.reports = reports.clone();
         if self.attachment != Detached {
-            // A member has to notice the end of the fault. Go Sidecars cannot, and they also send no pings for a while after a
-            // change of the address.
+            // Some member must be able to detect when the fault ends. Go Sidecars cannot, and they
+            // also send no pings for a while after an address change.
             let is_testable = !self.reports.is_empty() && self.seen.is_testable_when_detached();
             self.is_one_way = is_one_way && is_testable;
         }
@@ -412,8 +421,9 @@ impl Decision {
         self.reached_by.insert(peer.to_owned());
     }
 
-    /// Whether a working path has no instance at either end, while the instances are on a host that has never reached this one.
-    /// Laptops behind one NAT would otherwise keep each other in a cluster that declares them dead without end.
+    /// Whether a working path has no instance at either end, while the instances are on a host that
+    /// has never reached this one. Laptops behind one NAT would otherwise keep each other in a
+    /// cluster that declares them dead over and over.
     fn is_useless(&self, peer: &str, report: &ReachReport) -> bool {
         let is_beyond_nat = |(name, report): (&String, &ReachReport)| {
             !report.is_success()

@@ -1,4 +1,5 @@
-//! Fetching of changes by a host that others cannot reach, over connections that it opens. It follows one member until that fails.
+//! Fetches changes over outgoing connections while others cannot reach this host. The host follows
+//! one member until that fails.
 //!
 //! | member | request | delay of a change |
 //! |---|---|---|
@@ -6,7 +7,8 @@
 //! | older agent | a comparison of roots, and the whole state if they differ | [`HOLD`] |
 //! | Go Sidecar, or a seed of unknown kind | the whole state | [`WHOLE_STATE_INTERVAL`] |
 //!
-//! Each reply makes the catalog current for a limited time. Times are those since the boot, which include a suspend.
+//! Each reply makes the catalog current for a limited time. Times are measured since boot,
+//! including time spent suspended.
 //!
 //! A host that no peer reaches is ready only while replies arrive.
 
@@ -38,33 +40,36 @@ use crate::{
     writer::{WriterCommand, now, suspend::boot_time},
 };
 
-/// Time for a reply beyond the hold. A silent member, or a NAT that has forgotten the connection, shows in no other way.
+/// Extra time allowed for a reply on top of the long-poll timeout. Nothing else reveals an
+/// unresponsive member, or a NAT that has dropped the connection.
 const REPLY_WITHIN: Duration = Duration::from_secs(3);
-/// Time for a reply that may have the whole catalog.
+/// Timeout for a reply that may contain the whole catalog.
 const TRANSFER_WITHIN: Duration = Duration::from_secs(60);
-/// Time to reach another member before the catalog counts as stale.
+/// Time allowed for failing over to another member before the catalog counts as stale.
 const CHANGE_WITHIN: Duration = Duration::from_secs(1);
 /// Interval of requests for the whole state: half of Go's default, so that the refresh of a record arrives before it expires.
 const WHOLE_STATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Minimum time between two requests for all records because the catalogs differ. They may do so for good, by limits or clocks.
+/// Minimum time between two full resyncs caused by differing catalogs. Catalogs can differ
+/// permanently because of limits or clocks.
 const REPAIR_INTERVAL_MIN: Duration = Duration::from_secs(30);
-/// Pause after a reply with changes, and its part for each member if the reply had the table.
+/// Delay after a reply with changes, and the extra delay per member if the reply included the
+/// member table.
 const PAUSE: Duration = Duration::from_millis(50);
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(3);
-/// Interval of the requests for keys to members that do not report changes of them, in seconds.
+/// How often to fetch gossip keys from members that do not report key changes, in seconds.
 const KEY_INTERVAL_SECONDS: u64 = 60;
-/// Pauses after failures.
+/// Backoff after failed requests.
 const RETRIES: Backoff = Backoff::new(Duration::from_millis(50), Duration::from_secs(3));
-/// Longest sleep without a look at the time: timers stop during a suspend.
+/// Longest sleep before rechecking the clock, because timers stop during a suspend.
 const CLOCK_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Keeps the catalog of this host current while others cannot reach it.
 pub struct Follower {
-    /// Gossip of this host.
+    /// This host's gossip handle.
     pub gossip: Handle,
-    /// The catalog.
+    /// The published view, which contains the catalog.
     pub view_rx: watch::Receiver<Arc<View>>,
-    /// Address of this host. Connections do not survive its change.
+    /// This host's advertised address. Open connections do not survive a change of it.
     pub advertise_rx: watch::Receiver<IpAddr>,
     /// Relation of this host to its cluster.
     pub attachment_rx: watch::Receiver<Attachment>,
@@ -72,7 +77,7 @@ pub struct Follower {
     pub unreaching_rx: watch::Receiver<Vec<SocketAddr>>,
     /// Receives the fetched records.
     pub commands_tx: mpsc::Sender<WriterCommand>,
-    /// Source of newer gossip keys. No member can bring them to this host.
+    /// Source of newer gossip keys, which no member can push to this host.
     pub keys: Option<Box<dyn KeyRenewal>>,
     /// Receives whether the catalog is current.
     pub is_current_tx: watch::Sender<bool>,
@@ -89,16 +94,19 @@ impl fmt::Debug for Follower {
 struct Source {
     address: SocketAddr,
     protocol: Protocol,
-    /// Without a version until the first reply, so that the first request is not held.
+    /// Position in the member's change feed. Has no version until the first reply, so that the
+    /// first request is not held.
     position: Position,
     /// [`Position::keys`] at the last successful request for keys.
     keys_fetched: Option<u64>,
-    /// Replies in a row after which the catalogs differed. One is normal: the table may be ahead of the records.
+    /// Consecutive replies after which the catalogs differed. One is normal: the member table may
+    /// be ahead of the records.
     mismatches: u32,
 }
 
 impl Follower {
-    /// Follows the cluster whenever this host fails its tests, until it is dropped.
+    /// Fetches changes whenever this host fails its reachability tests. Runs until the future is
+    /// dropped.
     pub async fn run(self) {
         let mut attachment_rx = self.attachment_rx.clone();
         let current_until = Mutex::default();
@@ -117,7 +125,7 @@ impl Follower {
         *self.attachment_rx.borrow() == Attachment::Detached
     }
 
-    /// Returns the root of a member that has the same records as this host.
+    /// Returns the digest root of a member that has the same records as this host.
     fn expected_root(&self) -> u64 {
         let catalog = self.view_rx.borrow().catalog.clone();
         match self.is_detached() {
@@ -172,7 +180,7 @@ impl Follower {
         Candidates::new(&us, &self.gossip.members(), &self.unreaching_rx.borrow())
     }
 
-    /// Fetches and applies one reply, and pauses until the next request is due.
+    /// Fetches and applies one reply, and sleeps until the next request is due.
     async fn step(
         &self,
         source: &mut Source,
@@ -183,8 +191,9 @@ impl Follower {
         let state = self.fetch_in_time(source).await?;
         let is_whole = source.note_reply(&state)?;
         let is_same = self.merge(state).await;
-        // Only a reply that shows a complete catalog makes a stale host current. A whole one counts even if the roots
-        // differ, which they may do for good. A host that is current stays so: most differences pass with the next reply.
+        // Only a reply that shows a complete catalog makes a stale host current. A full reply
+        // counts even if the digest roots differ, which they may do permanently. A current host
+        // stays current, as most differences disappear with the next reply.
         if is_same || is_whole || *self.is_current_tx.borrow() {
             let until = source.current_until(asked_at);
             *lock(current_until) = until;
@@ -197,7 +206,8 @@ impl Follower {
         Ok(())
     }
 
-    /// Fetches the keys if the source reports other ones. After a failure, the next step tries again.
+    /// Fetches the gossip keys if the source reports that they changed. After a failure, the next
+    /// step tries again.
     async fn update_keys(&self, source: &mut Source) {
         let keys = Some(source.position.keys);
         if source.keys_fetched != keys && self.fetch_keys(source.address).await {
@@ -205,14 +215,15 @@ impl Follower {
         }
     }
 
-    /// Returns the pause after the reply to a request from the position `before`.
+    /// Returns the delay before the next request. `before` is the position of the previous one.
     fn pause(&self, source: &Source, before: Position, asked_at: Duration) -> Duration {
         if source.protocol != Protocol::Feed || source.position == before {
-            // A member that replies at once without news must not be asked in a busy loop. If it has held the request, the
-            // interval is over.
+            // Avoid a busy loop if a member replies immediately without changes. If it held the
+            // request, the interval has already passed.
             (asked_at + source.interval()).saturating_sub(boot_time())
         } else if source.position.members != before.members {
-            // Each change of a member sends the whole table, so large clusters collect more changes for one reply.
+            // Every membership change resends the whole table, so large clusters batch more changes
+            // per reply.
             PAUSE + PAUSE_PER_MEMBER * self.gossip.members_changed().borrow().len() as u32
         } else {
             PAUSE
@@ -227,7 +238,8 @@ impl Follower {
         let mut advertise_rx = self.advertise_rx.clone();
         advertise_rx.mark_unchanged();
         tokio::select! {
-            // A reply that has waited during a pause of this host is outdated.
+            // Check the timeout first: a reply that was queued while this host was suspended is
+            // outdated.
             biased;
             () = sleep_until(boot_time() + within) => Err(timed_out()),
             Ok(()) = advertise_rx.changed() => Err(JoinError::new(JoinErrorKind::Unreachable, "this host has another address")),
@@ -235,7 +247,7 @@ impl Follower {
         }
     }
 
-    /// Returns the state of the source. Gossip applies its table.
+    /// Fetches the source's catalog state. The gossip layer applies the accompanying member table.
     async fn fetch(&self, source: &mut Source) -> Result<Bytes, JoinError> {
         let catalog = self.view_rx.borrow().catalog.clone();
         let (head, position) = (MessageHeader::of(&catalog, now().wall), source.position);
@@ -263,11 +275,11 @@ impl Follower {
         Ok(state)
     }
 
-    /// Returns whether this host has the records of the sender afterwards.
+    /// Merges fetched state. Returns whether this host then has the same records as the sender.
     async fn merge(&self, state: Bytes) -> bool {
         let (is_same_tx, is_same_rx) = oneshot::channel();
         let attachment = *self.attachment_rx.borrow();
-        // The writer is gone only when the agent ends.
+        // The writer is gone only when the agent shuts down.
         let _ = self
             .commands_tx
             .send(WriterCommand::Fetched(state, attachment, is_same_tx))
@@ -275,7 +287,7 @@ impl Follower {
         is_same_rx.await.unwrap_or_default()
     }
 
-    /// Returns whether this host has the keys of that member now.
+    /// Fetches the gossip keys from `member`. Returns whether this host now has them.
     async fn fetch_keys(&self, member: SocketAddr) -> bool {
         match &self.keys {
             Some(keys) => matches!(keys.renew(vec![member]).await, Renewal::Renewed),
@@ -306,26 +318,27 @@ impl Source {
         }
     }
 
-    /// Returns the time until which the latest reply keeps the catalog current: the next one may fail, and another member
-    /// has to answer then.
+    /// Returns until when the latest reply keeps the catalog current. This allows for the next
+    /// request to fail and another member to respond.
     fn current_until(&self, asked_at: Duration) -> Duration {
         // A long transfer, or a suspend before the merge, does not make the content any newer.
         let answered = boot_time().min(asked_at + HOLD + REPLY_WITHIN);
         answered + self.interval() + REPLY_WITHIN + CHANGE_WITHIN
     }
 
-    /// Lets the next request ask for all records if the catalogs have differed twice in a row, but not before `repair_from`.
+    /// Makes the next request ask for all records if the catalogs have differed twice in a row, but
+    /// not before `repair_from`.
     fn repair_if_due(&mut self, is_same: bool, repair_from: &mut Duration) {
         self.mismatches = if is_same { 0 } else { self.mismatches + 1 };
         if self.mismatches > 1 && boot_time() >= *repair_from {
             *repair_from = boot_time() + REPAIR_INTERVAL_MIN;
-            // No catalog has this root.
+            // A random root matches no catalog, which forces a full reply.
             self.position.root = rand::random();
             self.position.version = 0;
         }
     }
 
-    /// Advances the position by a reply. Returns whether the reply has all records.
+    /// Updates the position from a reply. Returns whether the reply contains all records.
     fn note_reply(&mut self, state: &Bytes) -> Result<bool, JoinError> {
         match (self.protocol, Message::decode(state)) {
             (
@@ -344,7 +357,7 @@ impl Source {
                 };
                 Ok(is_whole)
             }
-            // An agent that has overslept sends no state.
+            // An agent that was suspended for too long sends an empty state.
             (Protocol::Roots | Protocol::WholeState, _) if !state.is_empty() => {
                 self.position.keys = boot_time().as_secs() / KEY_INTERVAL_SECONDS;
                 Ok(true)
@@ -354,7 +367,7 @@ impl Source {
     }
 }
 
-/// Sleeps until this time since the boot.
+/// Sleeps until `time`, measured since boot.
 async fn sleep_until(time: Duration) {
     while let Some(rest) = time.checked_sub(boot_time()) {
         sleep(rest.min(CLOCK_INTERVAL)).await;

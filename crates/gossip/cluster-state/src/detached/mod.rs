@@ -1,8 +1,10 @@
-//! The decision whether this host is a member, or detached because others cannot reach it.
+//! Decides whether this host is a member, or detached because others cannot reach it.
 //!
-//! [`Decision`] is a pure state machine. [`ReachProber`] connects it to gossip and the clock, and the simulator to a virtual network.
+//! [`Decision`] is a pure state machine. [`ReachProber`] connects it to gossip and the clock, and
+//! the simulator to a virtual network.
 //!
-//! No failed test overrules a path that carries a service, and every state has an exit that needs no other host.
+//! No failed test overrules a path that carries a service, and every state has an exit that needs
+//! no other host.
 
 pub mod change_feed;
 mod decision;

@@ -1,4 +1,4 @@
-//! The facts on which the attachment is decided, and the peers that can test this host.
+//! The inputs to the attachment state machine, and the peers that can test this host.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -10,10 +10,11 @@ use crate::{
     reachability::{ReachReport, Tester, has_instances},
 };
 
-/// Acks without a ping in between that show a one-way path. A member receives about as many pings as acks.
+/// Number of acks without an incoming ping that indicates a one-way path. A member normally
+/// receives about as many pings as acks.
 const ACKS_WITHOUT_PING: u64 = 20;
 
-/// State of this host at one time.
+/// A snapshot of this host's gossip and catalog state.
 #[derive(Debug, Clone)]
 pub struct Observation {
     /// The advertised gossip address.
@@ -24,31 +25,32 @@ pub struct Observation {
     pub members: Arc<Vec<Member>>,
     /// The members that have died or left. Detached hosts are among them.
     pub lost: Vec<Lost>,
-    /// Counts of gossip.
+    /// Gossip probe counters.
     pub counts: ProbeCounts,
     /// Whether the catalog is current.
     pub is_current: bool,
 }
 
-/// A host that is asked for a test.
+/// A host that is asked to test whether it can reach this one.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Peer {
-    /// Its name.
+    /// The peer's name.
     pub name: String,
-    /// Its gossip address.
+    /// The peer's gossip address.
     pub address: SocketAddr,
 }
 
-/// Counts of gossip since the start. They stand in for tests among Go Sidecars, and among older agents, which test only members.
+/// Gossip counters since startup. They replace reachability tests among Go Sidecars, and among
+/// older agents, which only test members.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct ProbeCounts {
-    /// Probes of this host that were answered.
+    /// Probes sent by this host that were acknowledged.
     pub acks: u64,
     /// Pings that this host has answered.
     pub pings: u64,
-    /// Accusations that it has refuted.
+    /// Suspect or dead reports about this host that it has refuted.
     pub refutations: u64,
-    /// State exchanges and questions that it has answered.
+    /// State exchanges and queries that this host has responded to.
     pub exchanges: u64,
 }
 
@@ -57,7 +59,8 @@ impl Observation {
         has_instances(&self.catalog, &self.catalog.hostname)
     }
 
-    /// Whether the sender of a report has instances. Its own word precedes the catalog, where it may be dead.
+    /// Whether the sender of a report has instances. The report takes precedence over the catalog,
+    /// which may list the sender as dead.
     pub(super) fn is_from_host_with_instances(&self, peer: &str, report: &ReachReport) -> bool {
         match &report.tester {
             Some(tester) => tester.has_instances,
@@ -76,8 +79,8 @@ impl Observation {
             && (self.is_member(&peer.name) || report.tester.as_ref().is_some_and(is_same_host))
     }
 
-    /// Whether a lost member has run another program, which would take a question for damaged records. The catalog may not
-    /// know of the loss yet.
+    /// Whether a lost member ran other software, which would mistake a query for corrupt records.
+    /// The catalog may not know of the loss yet.
     pub(super) fn was_no_agent(&self, name: &str) -> bool {
         let kind = self.catalog.departed.get(name).and_then(|host| host.kind);
         kind.is_some_and(|kind| kind != MemberKind::Ours)
@@ -89,7 +92,8 @@ impl Observation {
         self.members.binary_search_by(by_name).is_ok()
     }
 
-    /// Returns the members that can test this host. They begin with the next by name, so that all hosts get equally many requests.
+    /// Returns the members that can test this host, starting with its successor by name, so that
+    /// requests are spread evenly.
     pub(super) fn testers(&self, is_detached: bool) -> impl Iterator<Item = Peer> {
         let us = &*self.catalog.hostname;
         let first = self.members.partition_point(|member| *member.name < *us);
@@ -112,7 +116,8 @@ impl Observation {
 }
 
 impl ProbeCounts {
-    /// Whether members have answered and accused this host since `earlier`, while none of their pings has arrived.
+    /// Whether, since `earlier`, members have acked this host's probes and suspected it, while none
+    /// of their pings has arrived.
     pub(super) fn show_one_way_path(&self, earlier: &Self) -> bool {
         self.pings == earlier.pings
             && self.acks >= earlier.acks + ACKS_WITHOUT_PING

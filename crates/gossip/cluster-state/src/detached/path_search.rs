@@ -1,19 +1,20 @@
-//! The search for a working path to hosts that are no members. Pure.
+//! Searches for a working network path to hosts that are not members. Pure.
 //!
-//! A detached host counts as left, so gossip never contacts it, and it contacts only members. Two such hosts would stay apart
-//! although they reach each other. A host that lacks a part of its cluster therefore asks the lost members for a test, too.
+//! A detached host counts as left, so gossip never contacts it, and it contacts only members. Two
+//! such hosts would stay apart although they reach each other. A host that lacks a part of its
+//! cluster therefore asks the lost members for a test, too.
 
 use std::time::{Duration, Instant};
 
 use super::observation::{Observation, Peer};
 
-/// Hosts that are asked at a time.
+/// Maximum number of hosts asked per search.
 const PEERS_MAX: usize = 8;
 /// Time between searches while services are out of reach, and otherwise.
 const URGENT_INTERVAL: Duration = Duration::from_secs(4);
 const INTERVAL: Duration = Duration::from_secs(20);
 
-/// The schedule of the searches.
+/// Schedules the path searches.
 #[derive(Debug, Default)]
 pub(super) struct Search {
     last: Option<Instant>,
@@ -40,7 +41,7 @@ impl Search {
             name: lost.name.clone(),
             address: lost.addr,
         });
-        // The members of a stale table may have detached since.
+        // Members in a stale member table may have detached in the meantime.
         let outdated = seen.testers(true).filter(|_| !seen.is_current);
         let mut peers = Vec::from_iter(lost.chain(outdated));
         peers.retain(|peer| peer.address != seen.address && !seen.was_no_agent(&peer.name));
@@ -59,7 +60,8 @@ fn interval(seen: &Observation, is_reached: bool) -> Option<Duration> {
     if is_alone || !seen.is_current || !is_reached && seen.has_instances() {
         return Some(URGENT_INTERVAL);
     }
-    // The dead member may have been the link between two parts of the cluster. It is enough that the smaller one searches.
+    // The dead member may have been the link between two parts of the cluster. Only the smaller
+    // part needs to search.
     let has_dead = seen.lost.iter().any(|lost| !lost.has_left);
     let is_minority = seen.members.len() <= seen.lost.len();
     (!is_reached || has_dead && is_minority).then_some(INTERVAL)

@@ -1,4 +1,5 @@
-//! The effects of the [`Decision`]: observations of gossip, requests to peers, and the published results.
+//! Performs the I/O for [`Decision`]: observes gossip, sends requests to peers, and publishes the
+//! results.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -25,21 +26,21 @@ use crate::{
     status::ClusterStatus,
 };
 
-/// Requests that wait for their reports: those of one round, and of the searches within the timeout of a report.
+/// Pending test requests: those of one round, plus those of searches that have not timed out yet.
 type Requests<'a> = FuturesUnordered<BoxFuture<'a, (Peer, Purpose, Option<ReachReport>)>>;
 
 /// Requests reachability tests from peers, and applies the results.
 #[derive(Debug)]
 pub struct ReachProber {
-    /// Gossip of this host.
+    /// This host's gossip handle.
     pub gossip: memberlist::Handle,
-    /// The catalog.
+    /// The published view, which contains the catalog.
     pub view_rx: watch::Receiver<Arc<View>>,
     /// Address at which peers reach this host.
     pub advertise_rx: watch::Receiver<IpAddr>,
-    /// Receives the result.
+    /// Receives the reachability results.
     pub status_tx: watch::Sender<ClusterStatus>,
-    /// Receives the decision that follows from the results.
+    /// Receives the attachment state derived from the results.
     pub attachment_tx: watch::Sender<Attachment>,
     /// Receives the members that cannot connect to this host.
     pub unreaching_tx: watch::Sender<Vec<SocketAddr>>,
@@ -48,7 +49,7 @@ pub struct ReachProber {
 }
 
 impl ReachProber {
-    /// Runs the decision until it is dropped.
+    /// Drives the [`Decision`] state machine until the future is dropped.
     pub async fn run(self) {
         let mut decision = Decision::new(self.observe().await, Instant::now());
         let mut requests = Requests::new();

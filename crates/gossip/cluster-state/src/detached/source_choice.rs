@@ -1,4 +1,4 @@
-//! The choice of the member that a host follows. Pure.
+//! Selects the member from which a detached host fetches changes. Pure.
 
 use std::net::SocketAddr;
 
@@ -7,12 +7,12 @@ use rand::{Rng, seq::IndexedRandom as _};
 
 use crate::member_meta::{Feature, Kind, MemberMeta};
 
-/// The kinds of members, the best one first.
+/// How changes can be fetched from a member, best method first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Protocol {
     /// An agent with a [`crate::detached::change_feed`].
     Feed,
-    /// An older agent.
+    /// An older agent, which supports only the comparison of digest roots.
     Roots,
     /// A Go Sidecar, or a seed of unknown kind.
     WholeState,
@@ -29,7 +29,8 @@ pub struct Candidates {
 }
 
 impl Candidates {
-    /// Takes the members besides `us`. If some are `preferred`, only these are suitable.
+    /// Collects the members other than `us`. If any of them are `preferred`, only those are
+    /// suitable.
     pub fn new(us: &str, members: &[Member], preferred: &[SocketAddr]) -> Self {
         let others = members.iter().filter(|member| member.name != us);
         let all = Vec::from_iter(others.filter_map(|member| {
@@ -51,15 +52,15 @@ impl Candidates {
     }
 }
 
-/// The sources so far.
+/// Selects the member to follow, based on the sources used so far.
 #[derive(Debug, Default)]
 pub struct SourceChoice {
     last: Option<SocketAddr>,
-    /// Choices since the last reply.
+    /// Number of sources selected since the last reply.
     attempts: u32,
-    /// The most members that the present source has had.
+    /// The largest member list that the current source has reported.
     known: Vec<Candidate>,
-    /// A member that the last source has lost.
+    /// A member that the last source lost contact with; it is tried next.
     witness: Option<Candidate>,
 }
 
@@ -73,7 +74,8 @@ impl SourceChoice {
         rng: &mut impl Rng,
     ) -> Option<Candidate> {
         self.attempts = self.attempts.saturating_add(1);
-        // A witness is not doubted in turn: the halves of a split cluster would alternate.
+        // Do not cross-check this member in turn: the host would alternate between the halves of a
+        // split cluster.
         if let Some(witness) = self.witness.take() {
             self.known.clear();
             self.last = Some(witness.0);
@@ -100,7 +102,7 @@ impl SourceChoice {
         Some(chosen)
     }
 
-    /// Takes the members after a reply of the `source`. Returns whether this host stays with it.
+    /// Handles the member list after a reply from `source`. Returns whether to keep following it.
     pub fn keeps(&mut self, source: Candidate, members: Candidates, rng: &mut impl Rng) -> bool {
         self.attempts = 1;
         if is_outdone(source, &members.suitable) {
@@ -117,7 +119,8 @@ impl SourceChoice {
     }
 }
 
-/// Whether one of the `members` suits better: it has a better protocol, or the source is not among them.
+/// Whether one of `members` is a better source: it has a better protocol, or the current source is
+/// not among them.
 fn is_outdone((address, protocol): Candidate, members: &[Candidate]) -> bool {
     let is_missing = members.iter().all(|(other, _)| *other != address);
     let mut protocols = members.iter().map(|(_, protocol)| *protocol);

@@ -1,4 +1,5 @@
-//! The decision among scripted peers. The simulator runs it with gossip.
+//! Tests the attachment state machine against scripted peers. The simulator runs it with real
+//! gossip.
 
 use std::{
     collections::BTreeMap,
@@ -55,7 +56,7 @@ fn tester(number: u8, cluster: &str, has_instances: bool) -> Tester {
     Tester::of(&catalog(number, has_instances), &[member(number, cluster)])
 }
 
-/// The host n0 among its peers n1, n2 and so on. A peer without a report is silent.
+/// The host n0 among its peers n1, n2 and so on. A peer without a report does not respond.
 struct Bench {
     decision: Decision,
     seen: Observation,

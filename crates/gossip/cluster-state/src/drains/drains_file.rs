@@ -1,7 +1,7 @@
-//! Drains of this host on disk, for the next agent.
+//! Persists this host's drains across agent restarts.
 //!
-//! The cluster knows the drains, too, but a host without peers cannot ask it, and no record
-//! contains the end of a drain.
+//! The cluster knows the drains too, but a host without peers cannot ask it, and no record contains
+//! a drain's end time.
 
 use serde::{Deserialize, Serialize};
 use sys::{
@@ -16,7 +16,7 @@ use super::{Drain, HostDrain};
 const FILE: StateFile = StateFile {
     name: "drains.json",
     version: 1,
-    // Some hundred bytes for each drain.
+    // A drain takes a few hundred bytes.
     bytes_max: 4 << 20,
     // The next agent takes drains from the cluster only if there is no file.
     kind: Kind::Current,
@@ -36,12 +36,12 @@ pub struct Kept {
     pub host: Option<HostDrain>,
 }
 
-/// The latest attempt to store the drains.
+/// Result of the latest attempt to store the drains.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Written {
     /// Revision of the drains.
     pub revision: u64,
-    /// Whether they are on disk.
+    /// Whether that revision is on disk.
     pub is_saved: bool,
 }
 
@@ -50,8 +50,8 @@ pub fn load(directory: &StateDirectory) -> Option<Kept> {
     directory.load_json(FILE)
 }
 
-/// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is also published without
-/// a directory and after a failed write: no request waits for a disk.
+/// Stores each change until `shutdown`, and publishes its revision in `written_tx`. The revision is
+/// also published without a directory or after a failed write, so that no request waits forever.
 pub async fn keep(
     directory: StateDirectory,
     mut kept_rx: watch::Receiver<Kept>,

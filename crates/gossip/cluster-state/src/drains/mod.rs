@@ -4,13 +4,13 @@
 //! neither does a restart of the agent, provided that the drains are stored and passed to the next
 //! agent. It ends by command, by its timeout, or with the instance.
 //!
-//! The drain of the whole host is independent of those of single instances. It covers later instances, too, and so lasts
-//! through a reboot.
+//! The drain of the whole host is independent of those of single instances. It covers later
+//! instances, too, and so lasts through a reboot.
 //!
 //! Go Sidecar ignores a change from `Draining` to `Alive`. For Go Sidecars an instance returns in
 //! two steps: it is `Unknown` for a moment, which they accept, and then `Alive`. A Go Sidecar that
 //! has missed the first step relays the second one as `Draining`, which this host notices. Then
-//! both steps are repeated, with growing pauses.
+//! both steps are repeated, with backoff.
 
 pub mod drains_file;
 
@@ -29,28 +29,30 @@ use crate::cluster_time::{ClockOffset, TOLERANCE};
 /// Identity of an instance: host and ID.
 pub type InstanceKey = (String, String);
 
-/// Time between the two steps: at first five gossip rounds, in which all members receive the first one.
+/// Backoff between the two steps of an undrain (`Unknown`, then `Alive`). Starts at five gossip
+/// rounds, enough for all members to receive the first step.
 const STEP_PAUSES: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(16));
-/// Maximum rounds of the two steps for one return. A peer that still reports `Draining` afterwards
-/// has not just missed a step.
+/// Maximum number of times the two steps of an undrain are tried. A peer that still reports
+/// `Draining` afterwards has not merely missed a step.
 const ROUNDS_MAX: u8 = 6;
-/// A drain from a previous run ends if its instance is not found within this time: a container
-/// engine may start long after the agent.
+/// A drain from a previous run ends if its instance is not found within this time: the Docker
+/// daemon may start long after the agent.
 const UNCLAIMED_TIMEOUT: Duration = Duration::from_secs(3600);
-/// Time after the start for peers or NTP to correct the clock. Until then a stored drain that seems long over stays.
+/// Time after startup for peers or NTP to correct the clock. Until then, a stored drain that
+/// appears long expired is kept.
 const CLOCK_SETTLES_WITHIN: Duration = Duration::from_secs(120);
 /// Maximum time between two checks of the wall clock: the monotonic one stops in suspend.
 const WALL_CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
-/// A change to the drain of an instance.
+/// A command to drain or undrain an instance.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum DrainOrder {
-    /// Start it: the instance gets no new traffic.
+    /// Start the drain: the instance gets no new traffic.
     Drain {
-        /// End it after this time; `None` means until [`DrainOrder::Undrain`].
+        /// End the drain after this time; `None` means until [`DrainOrder::Undrain`].
         timeout: Option<Duration>,
     },
-    /// End it.
+    /// End the drain.
     Undrain,
 }
 
@@ -61,14 +63,14 @@ pub struct Drain {
     pub hostname: String,
     /// ID of the instance.
     pub id: String,
-    /// Automatic end; `None` means never.
+    /// When the drain ends automatically; `None` means never.
     pub until: Option<Timestamp>,
 }
 
 /// The drain of the whole host, as stored for the next agent.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HostDrain {
-    /// Automatic end; `None` means never.
+    /// When the drain ends automatically; `None` means never.
     pub until: Option<Timestamp>,
 }
 
@@ -94,7 +96,8 @@ struct ActiveDrain {
     check_at: Option<Instant>,
     /// Time limit for finding the instance; `None` once it was found.
     unclaimed_until: Option<Instant>,
-    /// Set for a stored drain: its end is by the clock of the previous agent, and this agent's may be wrong until then.
+    /// Set for a restored drain. Its end time is based on the previous agent's clock, and this
+    /// agent's clock may be wrong until this instant.
     clock_settles_at: Option<Instant>,
 }
 
@@ -110,7 +113,7 @@ impl ActiveDrain {
         drain
     }
 
-    /// Time to wait for the end, if the drain has one.
+    /// Time until the drain ends, if it has an end.
     fn remaining(&self, now: Now) -> Option<Duration> {
         let until = self.until?;
         Some(match self.clock_settles_at {
@@ -130,7 +133,7 @@ impl ActiveDrain {
 
 #[derive(Debug, Clone, Copy)]
 struct PendingReturn {
-    /// End of the first step, while it lasts.
+    /// When the first step (`Unknown`) ends; `None` outside that step.
     step_until: Option<Instant>,
     rounds: u8,
     pauses: Backoff,
@@ -182,8 +185,8 @@ impl Drains {
 
     /// Returns the drains to store, if they have changed since the last call.
     ///
-    /// An empty list is stored too, once it `is_complete`. Paused and stopping containers also have the status `Draining`, and
-    /// an agent without a stored list would drain them for good.
+    /// An empty list is stored too, once `is_complete` is set. Paused and stopping containers also
+    /// have the status `Draining`, and an agent without a stored list would drain them for good.
     pub(super) fn take_changed(&mut self, is_complete: bool) -> Option<Vec<Drain>> {
         let is_due = self.changed || (is_complete && !self.is_stored);
         self.changed = false;
@@ -237,7 +240,7 @@ impl Drains {
         self.host.and_then(|drain| drain.remaining(now)) == Some(Duration::ZERO)
     }
 
-    /// Reports that the instance was found, possibly under a new name of this host.
+    /// Marks a restored drain's instance as found, possibly under a new name of this host.
     pub(super) fn claim(&mut self, key: &InstanceKey) {
         let mut unclaimed = self.active.extract_if(.., |(host, id), drain| {
             drain.unclaimed_until.is_some() && *id == key.1 && *host != key.0
@@ -251,7 +254,7 @@ impl Drains {
         }
     }
 
-    /// Restores the drain of a newly found instance that the cluster holds as draining.
+    /// Restores the drain of a newly found instance that the cluster lists as draining.
     pub(super) fn restore(&mut self, key: &InstanceKey, now: Now) {
         if self.restores_from_records && !self.has(key) && !self.returns.contains_key(key) {
             self.start(key.clone(), None, now);
@@ -274,7 +277,8 @@ impl Drains {
         }
     }
 
-    /// Starts the two steps, again if necessary. Returns `false` after the last round.
+    /// Starts or repeats the two-step undrain (`Unknown`, then `Alive`). Returns `false` once all
+    /// rounds are used up.
     pub(super) fn step(&mut self, key: &InstanceKey, now: Now) -> bool {
         let entry = self.returns.entry(key.clone()).or_insert(NEW_RETURN);
         if entry.rounds >= ROUNDS_MAX {
@@ -285,13 +289,13 @@ impl Drains {
         true
     }
 
-    /// Whether a healthy instance is in the first of its two steps.
+    /// Whether an undrained instance is in the first step, in which it is announced as `Unknown`.
     pub(super) fn in_step(&self, key: &InstanceKey) -> bool {
         let entry = self.returns.get(key);
         entry.is_some_and(|entry| entry.step_until.is_some())
     }
 
-    /// Ends drains that are due, and returns them with the instances that have to take the second
+    /// Ends expired drains. Returns them, and the instances that are due for the second undrain
     /// step.
     pub(super) fn due(&mut self, now: Now) -> (Vec<InstanceKey>, Vec<InstanceKey>) {
         let is_over = |drain: &ActiveDrain| {
@@ -324,8 +328,8 @@ impl Drains {
         active.chain(steps).flatten().min()
     }
 
-    /// Adjusts the ends of drains to a changed clock: a drain for ten minutes still lasts ten
-    /// minutes. Stored ends stay, as they are not by that clock.
+    /// Shifts drain end times after a clock jump, so that a ten-minute drain still lasts ten
+    /// minutes. Restored end times are unchanged, as they are not based on that clock.
     pub(super) fn time_moved(&mut self, moved: ClockOffset) {
         for drain in self.active.values_mut().chain(&mut self.host) {
             if let (Some(until), None) = (&mut drain.until, drain.clock_settles_at) {

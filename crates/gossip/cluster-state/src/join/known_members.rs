@@ -1,12 +1,15 @@
-//! Members of the cluster on disk, so that a restarted agent finds them although its seeds are gone, and continues to
-//! look for those that failed. Those that left are only listed when the gossip keys change.
+//! Persists the cluster's members, so that a restarted agent finds them even if its seeds are gone,
+//! and continues to look for those that failed. Those that left are only listed when the gossip
+//! keys change.
 //!
-//! The members are valid only for the cluster name and the seeds that they were written with: a host with other settings
-//! may have moved to another cluster. The file also has the cluster's identity for each of the last lists of seeds, so
-//! that a host returns to its cluster when a wrong list is corrected. A missing or malformed file counts as empty.
+//! The members are valid only for the cluster name and the seeds that they were written with: a
+//! host with other settings may have moved to another cluster. The file also has the cluster's
+//! identity for each of the last lists of seeds, so that a host returns to its cluster when a wrong
+//! list is corrected. A missing or malformed file counts as empty.
 //!
-//! A machine image may contain the file. Identities are therefore valid only for the name and address that wrote them.
-//! After a change of one of these, the members are contacted only if no seed answers; after a change of both, never.
+//! A machine image may contain the file. Identities are therefore valid only for the name and
+//! address that wrote them. After a change of one of these, the members are contacted only if no
+//! seed responds; after a change of both, never.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,14 +31,15 @@ use crate::member_meta;
 const FILE: StateFile = StateFile {
     name: "members.json",
     version: 1,
-    // 768 members with the longest names.
+    // Fits 768 members with names of maximum length.
     bytes_max: 384 << 10,
     kind: Kind::Plain,
     loss: "the agent finds its cluster only by the seeds",
 };
-/// Maximum live members in the file, maximum failed ones, and maximum that left. Each live or failed one leads to all others.
+/// Maximum number of live members in the file; the same limit applies separately to failed members
+/// and to those that left. Reaching any live or failed one is enough to find all others.
 const MEMBERS_MAX: usize = 256;
-/// Lists of seeds with a stored identity.
+/// Maximum number of seed lists for which a cluster identity is stored.
 const IDENTITIES_MAX: usize = 4;
 /// Delay before a write, to collect changes, and minimum time between two writes with the same identity.
 const WRITE_DELAY: Duration = Duration::from_millis(300);
@@ -45,15 +49,17 @@ const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(60);
 struct MembersFile {
     cluster: String,
     seeds: Vec<String>,
-    /// By name.
+    /// Live and failed members, by name.
     members: BTreeMap<String, MemberEntry>,
-    /// Members that left, by name. Apart from the others, because version 0.1.0 contacts all of those.
+    /// Members that left, by name. Stored separately because version 0.1.0 contacts everything in
+    /// `members`.
     #[serde(default, skip_serializing_if = "BTreeMap::is_empty")]
     left: BTreeMap<String, MemberEntry>,
-    /// Name and address of the writer. Earlier versions do not store it, nor the identities.
+    /// Name and address of the host that wrote the file. Earlier versions store neither this nor
+    /// the identities.
     #[serde(default)]
     host: Option<(String, IpAddr)>,
-    /// The newest one first.
+    /// The cluster identity for each recent seed list, newest first.
     #[serde(default)]
     identities: Vec<IdentityEntry>,
 }
@@ -84,7 +90,7 @@ fn hash_seeds(seeds: &[String]) -> u32 {
     crc32fast::hash(Vec::from_iter(seeds).join(",").as_bytes())
 }
 
-/// The file of one agent.
+/// In-memory copy of this agent's `members.json`.
 #[derive(Debug, Clone)]
 pub struct KnownMembers {
     name: String,
@@ -123,7 +129,7 @@ impl KnownMembers {
     /// Removes the file of a host that has left its cluster for another one. The seeds may be the same. Blocks.
     pub fn forget(directory: &StateDirectory) {
         if let Some(path) = directory.path() {
-            // If the file stays, the members in it refuse this host.
+            // If removal fails, the members listed in the file will reject this host.
             let _ = fs::remove_file(path.join(FILE.name));
         }
     }
@@ -182,7 +188,7 @@ impl KnownMembers {
             || members.any(|(name, entry)| *name != self.name && entry.failed.is_none())
     }
 
-    /// Members of the earlier run.
+    /// Returns the members known to the previous agent, as lost members to reconnect to.
     pub fn lost(&self) -> Vec<Lost> {
         let now = unix_time();
         let members = self.written.members.iter().map(|entry| (entry, false));
@@ -232,7 +238,7 @@ impl KnownMembers {
         }
     }
 
-    /// Updates the document. Returns whether it differs from the file.
+    /// Updates the in-memory copy. Returns whether it changed and must be written.
     pub fn update(&mut self, live: &[Member], lost: Vec<Lost>) -> bool {
         // The stored members may not have been contacted yet.
         if live.len() <= 1 && lost.is_empty() && !self.is_same_host {

@@ -24,16 +24,16 @@ use crate::status::{ClusterStatus, SeedStatus};
 use net::{bind_address, resolver::Resolver};
 use sys::backoff::Backoff;
 
-/// First pause after an attempt that left seeds missing.
+/// Initial retry delay after an attempt that left seeds missing.
 const RETRY_INTERVAL_MIN: Duration = Duration::from_secs(1);
-/// Longest pause while this host is alone.
+/// Maximum retry delay while this host is alone.
 const RETRY_INTERVAL_ALONE_MAX: Duration = Duration::from_secs(10);
-/// Longest pause while there are other members and only some seeds are missing.
+/// Maximum retry delay while there are other members and only some seeds are missing.
 pub const RETRY_INTERVAL_MAX: Duration = Duration::from_secs(60);
-/// Pauses between attempts, see [`next_pause`].
+/// Backoff between join attempts; see [`next_pause`].
 pub const BACKOFF: Backoff = Backoff::new(RETRY_INTERVAL_MIN, RETRY_INTERVAL_MAX);
 
-/// Returns the pause after an attempt. `is_complete` states that all seeds are joined.
+/// Returns the delay before the next attempt. `is_complete` means that all seeds are joined.
 pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> Duration {
     if is_complete {
         *backoff = Backoff::new(RETRY_INTERVAL_MAX, RETRY_INTERVAL_MAX);
@@ -44,13 +44,14 @@ pub fn next_pause(backoff: &mut Backoff, is_complete: bool, is_alone: bool) -> D
     }
 }
 
-/// Source of gossip keys for a host that its seeds refuse.
+/// Source of gossip keys for a host that its seeds reject.
 pub trait KeyRenewal: Send + Sync {
-    /// Whether this host has no key yet or was expelled, so that every seed would refuse it. A renewal that fails then has a reason
-    /// for each seed.
+    /// Whether this host has no key yet or was expelled, so that every seed would reject it. A
+    /// failed renewal then gives a reason for each seed.
     fn is_due(&self) -> bool;
 
-    /// Whether this host was expelled. Its keys report that, and it explains why the host is alone.
+    /// Whether this host was expelled. The key store already reports that, which explains why the
+    /// host is alone.
     fn is_expelled(&self) -> bool;
 
     /// Asks these seeds for keys.
@@ -62,7 +63,7 @@ pub trait KeyRenewal: Send + Sync {
 pub enum Renewal {
     /// This host has newer keys, so the seeds may accept it now.
     Renewed,
-    /// The keys are the same. The errors of these seeds say more than those of gossip.
+    /// The keys are unchanged. These per-seed errors are more specific than the gossip errors.
     Unchanged(BTreeMap<SocketAddr, SeedError>),
 }
 
@@ -83,7 +84,7 @@ pub struct Joiner {
     own: BTreeSet<Seed>,
     /// The problem of each seed that fails.
     seed_errors: BTreeMap<Seed, Problem>,
-    /// Those of them that have refused this host.
+    /// The failing seeds that have rejected this host.
     refusing: BTreeSet<Seed>,
     reporter: Reporter,
     /// Whether seeds were contacted before. The first attempt includes seeds that are members already: gossip may have
@@ -100,8 +101,9 @@ impl fmt::Debug for Joiner {
     }
 }
 
-/// Addresses of members that differ from the advertised ones: further addresses of a seed, and published ones.
-/// Each has the names of the members after the last exchange with it; its agent was one of them.
+/// Non-advertised addresses of members: a seed's additional addresses, and published ones. Each
+/// maps to the member names known after the last exchange with that address; the agent behind it
+/// was one of them.
 #[derive(Debug, Default)]
 struct AddressAliases(BTreeMap<SocketAddr, BTreeSet<String>>);
 
@@ -124,7 +126,7 @@ impl AddressAliases {
 }
 
 impl Joiner {
-    /// A joiner of the configured seeds.
+    /// Creates a joiner for the configured seeds.
     pub fn new(
         seeds: Seeds,
         gossip: memberlist::Handle,
@@ -150,7 +152,7 @@ impl Joiner {
         }
     }
 
-    /// Adds a way to get newer gossip keys from seeds that refuse this host.
+    /// Adds a way to get newer gossip keys from seeds that reject this host.
     #[must_use]
     pub fn with_key_renewal(self, key_renewal: Box<dyn KeyRenewal>) -> Self {
         let key_renewal = Some(key_renewal);
@@ -160,8 +162,8 @@ impl Joiner {
         }
     }
 
-    /// Joins these seeds. If they refuse this host because its keys are old, it renews them and tries again.
-    /// Returns the number of joined seeds, and the errors of the others.
+    /// Joins these seeds. If they reject this host because its keys are old, it renews them and
+    /// tries again. Returns the number of joined seeds, and the errors of the others.
     async fn join(&self, seeds: &[SocketAddr]) -> (usize, Vec<(SocketAddr, SeedError)>) {
         let keys = self.key_renewal.as_ref();
         let mut outcome = JoinOutcome::default();
@@ -237,7 +239,7 @@ impl Joiner {
         let (mut addresses, mut seed_errors) = resolve(&self.seeds, &self.resolver).await;
         self.addresses.clone_from(&addresses);
         if self.has_no_address(&addresses) {
-            // A seed would announce an address to the cluster that each host has.
+            // Otherwise a seed would announce this host's loopback address to the cluster.
             let problem = Problem::failed(
                 "seeds",
                 "this host cannot join a cluster until it has an address",
@@ -246,7 +248,8 @@ impl Joiner {
                 .set([problem.fix("connect it to a network, or set SIDECAR_ADVERTISE_IP")]);
             return false;
         }
-        // An address that a name has lost may go to another cluster.
+        // Forget addresses that a seed name no longer resolves to: they may be reassigned to
+        // another cluster.
         if seed_errors.is_empty() || !addresses.is_empty() {
             let own = SocketAddr::new(*self.advertise_rx.borrow(), self.gossip.local_addr().port());
             let seeds = addresses
@@ -314,8 +317,8 @@ impl Joiner {
         self.seeds.list.iter().all(|seed| self.own.contains(seed))
     }
 
-    /// Publishes the state of each seed, and its problem. One joined seed is enough: the problems of the others are
-    /// warnings then. This host counts as one only if it has peers.
+    /// Publishes each seed's status and problem. Once one seed is joined, the others' problems
+    /// become warnings. This host counts as a joined seed only if it has peers.
     async fn publish_status(&mut self) {
         let has_lost_members = !self.gossip.lost().await.is_empty();
         let seeds = self.seeds.list.iter().map(|seed| {
@@ -336,7 +339,8 @@ impl Joiner {
 
         let has_peers = self.gossip.members_changed().borrow().len() > 1;
         let has_joined = (self.joined.iter()).any(|seed| has_peers || !self.own.contains(seed));
-        // The seeds in a stored line were members when it was made. No operator keeps them current.
+        // The seeds in a stored join line were members when it was created, and nobody keeps them
+        // up to date.
         let needs_seeds = !has_peers || self.seeds.line != Some(LineSource::Stored);
         let problems = self.seed_errors.values().filter(|_| needs_seeds).cloned();
         let problems = problems.map(|problem| {

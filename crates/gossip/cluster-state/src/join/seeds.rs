@@ -28,15 +28,15 @@ impl From<JoinError> for SeedError {
 /// Cause of a [`SeedError`]. [`Seeds::problem`] has a remedy for each.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum SeedErrorKind {
-    /// The exchange with the seed has failed.
+    /// The gossip exchange with the seed failed.
     Gossip(JoinErrorKind),
-    /// The name of the seed has no address.
+    /// The seed's name does not resolve.
     Unresolved,
-    /// This host needs an invitation: its own is of no use, or it was expelled.
+    /// This host needs an invitation: the one it has is unusable, or it was expelled.
     Uninvited,
     /// The seed was expelled.
     Expelled,
-    /// This host could not store the keys that it asks for.
+    /// This host could not store the gossip keys that it requests.
     NotStored,
     /// The cluster name or gossip label of this host differs from that of the seed.
     OtherSettings,
@@ -50,7 +50,7 @@ impl SeedErrorKind {
     /// The seed accepts no connection.
     pub const UNREACHABLE: Self = Self::Gossip(JoinErrorKind::Unreachable);
 
-    /// Whether the seed has answered, and does not let this host in.
+    /// Whether the seed responded but rejected this host.
     pub(crate) fn is_refusal(self) -> bool {
         use JoinErrorKind::*;
         match self {
@@ -79,7 +79,7 @@ pub enum LineSource {
 }
 
 impl LineSource {
-    /// Returns the step of a remedy that follows a command which prints a line.
+    /// Returns instructions for applying a newly printed join line, for use in a remedy.
     pub fn how_to_replace(self) -> &'static str {
         match self {
             Self::Setting => "restart this host's agent with the printed line in SIDECAR_JOIN",
@@ -91,7 +91,7 @@ impl LineSource {
 /// A host to join.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Seed {
-    /// Name or address text.
+    /// Host name or IP address.
     pub host: String,
     /// Gossip port.
     pub port: u16,
@@ -112,7 +112,7 @@ impl fmt::Display for Seed {
 pub struct Seeds {
     /// The configured seeds.
     pub list: Vec<Seed>,
-    /// Present if this host has a join line, so that remedies speak of that.
+    /// Set if this host uses a join line, so that remedies refer to it.
     pub line: Option<LineSource>,
     /// Name of the cluster.
     pub cluster_name: String,
@@ -134,7 +134,7 @@ impl Seeds {
         use SeedErrorKind::*;
         let (host, port, cluster_name) = (&seed.host, seed.port, &self.cluster_name);
         let problem = match kind {
-            // These are the same for all seeds, and so are reported once.
+            // These errors are the same for all seeds, so they are reported once.
             Uninvited | NotStored | NameTaken => {
                 Problem::failed("seeds", "this host cannot join the cluster")
             }
@@ -163,7 +163,8 @@ impl Seeds {
                 "start an agent on {host}, {correct}, or open the firewall \
                  for TCP and UDP port {port}"
             )),
-            // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW unread.
+            // An agent closes connections from outside its SIDECAR_GOSSIP_ALLOW without reading
+            // them.
             Gossip(Reset) => problem.fix("add this host to SIDECAR_GOSSIP_ALLOW on the seed"),
             Gossip(Label) => problem.fix("set the same SIDECAR_GOSSIP_LABEL on both hosts"),
             Gossip(OtherCluster) => problem.fix(format!(
@@ -194,7 +195,7 @@ impl Seeds {
                      use yet; if this host still cannot join, {replace}"
                 ))
                 .run("sudo sidecar invite"),
-            // A host of another cluster gets no answer.
+            // A seed does not respond to a host of another cluster.
             Gossip(NoAnswer | ClusterName) => problem.fix(format!(
                 "set the same SIDECAR_CLUSTER_NAME ({cluster_name:?} on this host) and \
                  SIDECAR_GOSSIP_LABEL on both hosts; add this host to SIDECAR_GOSSIP_ALLOW on the seed"
@@ -206,7 +207,8 @@ impl Seeds {
         }
     }
 
-    /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` if it had some.
+    /// Returns the problem of a host without peers whose only seed is itself. `has_lost_members` is
+    /// set if it once had peers.
     pub(crate) fn alone(&self, has_lost_members: bool) -> Problem {
         let problem = Problem::failed("seeds", "this host is alone");
         if has_lost_members {

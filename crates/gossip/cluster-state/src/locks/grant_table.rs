@@ -7,7 +7,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// Seconds without a renewal after which a lock ends.
+/// Seconds without a renewal after which a lock expires.
 const SILENCE_MAX: u32 = 30;
 /// Seconds without a renewal after which the holder's machine is probed.
 const SILENCE_PROBED: u32 = 3;
@@ -15,7 +15,7 @@ const SILENCE_PROBED: u32 = 3;
 const LOCKS_MAX: usize = 1024;
 const NAME_BYTES_MAX: usize = 512;
 
-/// Question of a host to a grantor. Its key distinguishes it from other questions.
+/// A lock request from a host to a grantor. Its JSON key distinguishes it from other peer queries.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LockQuestion {
@@ -25,36 +25,38 @@ pub enum LockQuestion {
         host: String,
         address: SocketAddr,
     },
-    /// Releases it, if the host has it.
+    /// Releases the lock, if the host holds it.
     Unlock { job: String, host: String },
 }
 
-/// Answer to either question.
+/// Response to a lock or unlock request.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct LockAnswer {
     /// The host that has the lock now.
     pub holder: Option<String>,
 }
 
-/// Its serialised form is stored.
+/// The locks that this host has granted. Its serialised form is the file format.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Table {
-    /// By job.
+    /// The granted locks, by job name.
     locks: BTreeMap<String, Lock>,
 }
 
 #[derive(Debug, Clone, Serialize, Deserialize)]
 struct Lock {
     holder: String,
-    /// Its gossip address. After a restart, gossip does not know a host whose agent is away.
+    /// The holder's gossip address. Stored because, after a restart, gossip does not know a host
+    /// whose agent is down.
     address: SocketAddr,
-    /// Counted and not measured, so that no lock ends while this agent is away or suspended.
+    /// Seconds since the last renewal. Counted in ticks rather than read from a clock, so that no
+    /// lock expires while this agent is down or suspended.
     #[serde(skip)]
     silent_seconds: u32,
 }
 
 impl Table {
-    /// Returns the answer; `None` for a question beyond the limits.
+    /// Applies a request and returns the response; `None` if the request exceeds the limits.
     pub(super) fn answer(&mut self, question: &LockQuestion) -> Option<LockAnswer> {
         let (LockQuestion::Lock { job, host, .. } | LockQuestion::Unlock { job, host }) = question;
         let is_of_other = self.locks.get(job).is_some_and(|lock| lock.holder != *host);
@@ -78,7 +80,8 @@ impl Table {
         Some(LockAnswer { holder })
     }
 
-    /// Number of locks. No holder follows another in one step, so every change that has to be stored changes it.
+    /// Number of locks. A lock never changes holder in a single step, so every change that must be
+    /// stored changes this number.
     pub(super) fn len(&self) -> usize {
         self.locks.len()
     }
@@ -92,7 +95,8 @@ impl Table {
             .collect()
     }
 
-    /// Lets a second pass. The hosts `without_agent` may still run their jobs. Returns the ended locks, as job and holder.
+    /// Advances time by one second. Locks of hosts in `without_agent` do not expire, as their jobs
+    /// may still be running. Returns the expired locks as (job, holder).
     pub(super) fn tick(&mut self, without_agent: &BTreeSet<String>) -> Vec<(String, String)> {
         let mut ended = Vec::new();
         self.locks.retain(|job, lock| {

@@ -1,4 +1,5 @@
-//! The state machine of the granting side: answers from the table, and ends the locks of hosts that have gone. Pure.
+//! State machine of a lock grantor: responds to requests from its table, and expires the locks of
+//! hosts that have gone. Pure.
 //!
 //! | from | event | to |
 //! |---|---|---|
@@ -20,19 +21,19 @@ use tracing::warn;
 
 use super::grant_table::{LockAnswer, LockQuestion, Table};
 
-/// Step of [`Table::tick`], and the time for a probe.
+/// Interval of [`Table::tick`], and the timeout of a probe.
 pub(super) const SECOND: Duration = Duration::from_secs(1);
 
-/// An effect that the granting side asks for.
+/// An action that [`Granting`] asks its driver to perform.
 #[derive(Debug)]
 pub enum Action {
-    /// Write [`Granting::table`] to the disk, before any answer leaves.
+    /// Write [`Granting::table`] to disk before sending any response.
     Store,
     /// Test whether the machine of this holder is up, and pass the result to [`Granting::handle_probe`].
     Probe(String, SocketAddr),
 }
 
-/// The locks that this host grants, and their expiry.
+/// State machine that grants locks and expires them.
 #[derive(Debug)]
 pub struct Granting {
     table: Table,
@@ -61,7 +62,7 @@ impl Granting {
         &self.table
     }
 
-    /// Returns the next effect. Poll until `None` after every input.
+    /// Returns the next action. Poll until `None` after every input.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
@@ -71,7 +72,7 @@ impl Granting {
         self.tick_at.filter(|_| self.outstanding_probes == 0)
     }
 
-    /// Returns the answer; `None` for a question beyond the limits.
+    /// Handles a lock request and returns the response; `None` if the request exceeds the limits.
     pub fn handle_question(&mut self, question: &LockQuestion, now: Instant) -> Option<LockAnswer> {
         let earlier = self.table.len();
         let answer = self.table.answer(question);
@@ -103,7 +104,7 @@ impl Granting {
         }
     }
 
-    /// Takes the result of an [`Action::Probe`].
+    /// Handles the result of an [`Action::Probe`].
     pub fn handle_probe(&mut self, host: String, is_up: bool) {
         self.outstanding_probes -= 1;
         if is_up {
@@ -112,8 +113,9 @@ impl Granting {
     }
 }
 
-/// Whether the agent of a host is away, and its address has not passed to another member. A live agent renews the locks that it
-/// needs. A host that has left counts as gone, since `members --forget` has the same effect.
+/// Whether the agent of a host is down, and its address has not passed to another member. A live
+/// agent renews the locks that it needs. A host that has left counts as gone, since
+/// `members --forget` has the same effect.
 fn has_lost_agent(
     host: &str,
     address: SocketAddr,

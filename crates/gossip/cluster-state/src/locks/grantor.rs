@@ -1,4 +1,5 @@
-//! The effects of [`Granting`]: the file of the table, the clock, and probes of machines.
+//! Performs the I/O for [`Granting`]: stores the lock table, reads the clock, and probes holders'
+//! machines.
 
 use std::{
     io::ErrorKind,
@@ -36,7 +37,7 @@ pub(super) const FILE: StateFile = StateFile {
 /// The locks that this host grants. Cheap to clone.
 #[derive(Debug, Clone)]
 pub struct Grantor {
-    /// Locked during a write, so only blocking threads use it.
+    /// Locked while the file is written, so it is only used from blocking threads.
     granting: Arc<Mutex<Granting>>,
     directory: StateDirectory,
     changed: Arc<Notify>,
@@ -53,7 +54,7 @@ impl Grantor {
         }
     }
 
-    /// Returns the answer to a question of any agent; `None` if it is beyond the limits. Blocks.
+    /// Responds to a lock request from any agent; `None` if the request exceeds the limits. Blocks.
     pub fn answer(&self, question: &LockQuestion) -> Option<LockAnswer> {
         let mut granting = lock(&self.granting);
         let answer = granting.handle_question(question, Instant::now());
@@ -61,7 +62,7 @@ impl Grantor {
         answer
     }
 
-    /// Ends the locks that their holders no longer renew, without end.
+    /// Expires locks that their holders no longer renew. Never returns.
     pub async fn expire(self, gossip: Handle, views_rx: watch::Receiver<Arc<View>>) {
         let mut results = Vec::new();
         loop {
@@ -90,13 +91,15 @@ impl Grantor {
         }
     }
 
-    /// Stores a change, and returns the probes, for which only a timeout asks. Blocks.
+    /// Runs the pending actions: stores changes, and returns the probes to run. Only a timeout
+    /// produces probes. Blocks.
     fn execute(&self, granting: &mut Granting) -> Vec<(String, SocketAddr)> {
         let mut probes = Vec::new();
         while let Some(action) = granting.poll() {
             match action {
                 Action::Store => {
-                    // After a failure, which the directory reports, renewals restore the table.
+                    // If the write fails (the state directory reports that), renewals restore the
+                    // table.
                     self.directory.save(FILE, FILE.encode(granting.table()));
                     self.changed.notify_one();
                 }
@@ -107,7 +110,8 @@ impl Grantor {
     }
 }
 
-/// Gossip cannot tell a dead host from one whose job and proxy go on without the agent. That one accepts or refuses connections.
+/// Whether the machine accepts or actively refuses a connection. Gossip cannot tell a dead host
+/// from one whose job and proxy keep running without the agent.
 async fn is_machine_up(gossip: &Handle, address: SocketAddr) -> bool {
     match timeout(SECOND, gossip.connect(address)).await {
         Ok(Ok(_)) => true,

@@ -1,34 +1,37 @@
-//! Choice of the hosts that grant the lock of a job. Pure.
+//! Selects the hosts that grant the lock of a job. Pure.
 //!
-//! The hosts with the data of the job's dependencies have to grant it: a job that cannot reach them cannot work either, so
-//! only one side of a partition runs it. But a project may have no data, and its data appears at the first deploy and may move.
-//! So the first members by name grant every lock too, and two hosts that differ about the data still ask a common one.
+//! The hosts with the data of the job's dependencies have to grant it: a job that cannot reach them
+//! cannot work either, so only one side of a partition runs it. But a project may have no data, and
+//! its data appears at the first deploy and may move. So the first members by name grant every lock
+//! too, and two hosts that disagree about where the data is still ask a common one.
 
 use std::collections::BTreeMap;
 
 use routes::View;
 
-/// Number of members that grant every lock. One of them knows a lock after two others have joined or failed.
+/// Number of members that grant every lock. At least one of them still knows a lock after two
+/// others have joined or failed.
 const COMMON_GRANTORS: usize = 3;
 
 /// The hosts to ask for one lock, by name. All hosts ask in this order, so two of them never wait for each other.
 pub(super) type Grantors = BTreeMap<String, Role>;
 
-/// Whether each member grants and takes locks, by name.
+/// Whether each member supports locks, by name.
 pub(super) type Members = BTreeMap<String, bool>;
 
-/// Reason for which a host is asked.
+/// Why a host is asked for a lock, and whether it must respond.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Role {
-    /// It has the data of this service, and has to answer.
+    /// The host has the data of this service, and must respond.
     Home(String),
-    /// It has to answer, since no host grants the lock for its data.
+    /// The host must respond, since there is no home to grant the lock.
     Required,
-    /// It need not answer, but its refusal counts.
+    /// The host need not respond, but a rejection from it counts.
     Optional,
 }
 
-/// `homes` are services with the hosts of their data. A host whose agent is too old is passed over.
+/// Selects the grantors of a lock. `homes` pairs each service with the host that has its data.
+/// Hosts whose agent is too old are skipped.
 pub(super) fn choose<'a>(
     homes: impl IntoIterator<Item = (&'a str, &'a str)>,
     members: &Members,
@@ -50,7 +53,8 @@ pub(super) fn choose<'a>(
     grantors
 }
 
-/// The host with the data of a service, even if it is dead. A service that runs without data has none, whatever it once had.
+/// Returns the host that has a service's data, even if it is dead. A service now running without
+/// data has no home, even if it once had one.
 pub(super) fn home<'a>(view: &'a View, service: &str) -> Option<&'a str> {
     let Some(named) = view.routes.named.get(service) else {
         return view.host.homes.host_of(service);

@@ -1,40 +1,43 @@
-//! The time for which this host needs one lock: from the grant to the end of the job's containers, or of the deploy. Pure.
+//! Tracks how long this host needs a lock: from the grant until the job's containers exit or the
+//! deploy finishes. Pure.
 
 use std::time::{Duration, Instant};
 
 use discovery::docker::jobs::Job;
 
-/// Time in which Compose starts a job after the grant. It needs a second, unless it was cancelled.
+/// How long Compose has to start a job after the grant. It normally needs a second, unless it was
+/// cancelled.
 pub(super) const START_WITHIN: Duration = Duration::from_secs(30);
-/// Time for which a turn lasts without a renewal, as after a kill of `sidecar deploy`.
+/// How long a deploy lock lasts without a renewal, for example after `sidecar deploy` was killed.
 const TURN_TTL: Duration = Duration::from_secs(15);
 
-/// The starts of a job for which the lock was granted.
+/// Tracks the job starts, or the deploy, for which the lock was granted.
 #[derive(Debug, Default)]
 pub(super) struct Demand {
-    /// Value of [`Job::starts`] after the last of them.
+    /// The value that [`Job::starts`] will have after the last granted start.
     starts_due: u64,
-    /// End of the wait for them.
+    /// Deadline for the granted starts.
     start_by: Option<Instant>,
-    /// End of a turn, which has no container to watch.
+    /// Expiry of a deploy lock, which has no container to watch.
     turn_until: Option<Instant>,
 }
 
 /// State of a job on this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Phase {
-    /// It has a grant, and has not started yet.
+    /// The lock is granted, but the job has not started yet.
     Starting,
-    /// It runs, with or without a grant.
+    /// The job is running, with or without the lock.
     Running,
-    /// It had a grant, and has not started in time.
+    /// The lock was granted, but the job did not start in time.
     Abandoned,
-    /// It has no grant, or has ended.
+    /// The job has no grant, or has exited.
     Idle,
 }
 
 impl Demand {
-    /// Records a grant. Each one is for a start of its own, since several commands may run the job at once.
+    /// Records a grant. Each grant covers one start, since several commands may run the job at
+    /// once.
     pub(super) fn grant(&mut self, job: &Job, now: Instant) {
         let is_awaited = self.start_by.is_some_and(|end| now < end);
         let earlier = if is_awaited { self.starts_due } else { 0 };
@@ -42,7 +45,7 @@ impl Demand {
         self.start_by = Some(now + START_WITHIN);
     }
 
-    /// Records the grant or the renewal of a turn.
+    /// Records the grant or renewal of a deploy lock.
     pub(super) fn grant_turn(&mut self, now: Instant) {
         self.turn_until = Some(now + TURN_TTL);
     }

@@ -1,4 +1,5 @@
-//! The effects of [`Holding`]: observations, questions to grantors, and reports of problems.
+//! Performs the I/O for [`Holding`]: observes the host, sends requests to grantors, and reports
+//! problems.
 
 use std::{
     collections::HashMap,
@@ -24,16 +25,16 @@ use crate::peer_query::{self, Topic};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Access to the jobs of this host and to their grantors.
+/// The task that acquires, renews and releases the locks of this host's jobs and deploys.
 #[derive(Debug)]
 pub struct Holder {
-    /// Gossip, to ask other hosts.
+    /// Gossip handle, used to query other hosts.
     pub gossip: Handle,
     /// The grantor of this host.
     pub own: Grantor,
-    /// The catalog, which has the hosts with data.
+    /// The published view, which says which hosts have each service's data.
     pub views_rx: watch::Receiver<Arc<View>>,
-    /// The containers of jobs.
+    /// The job containers on this host.
     pub jobs_rx: watch::Receiver<Jobs>,
 }
 
@@ -84,7 +85,8 @@ impl Holder {
         }
     }
 
-    /// An error is the end of a sentence about the grantor.
+    /// Sends a request to a grantor. An error is a phrase that completes a sentence starting with
+    /// the grantor's name.
     async fn ask(&self, grantor: &str, question: &LockQuestion) -> Result<LockAnswer, String> {
         let own = self.views_rx.borrow().catalog.hostname.clone();
         if grantor == &*own {
@@ -105,7 +107,7 @@ impl peer_query::Question for LockQuestion {
     type Answer = LockAnswer;
 }
 
-/// Only a lock with problems keeps its reporter.
+/// Reports the problems of one lock, and drops its reporter once there are none.
 fn report(reporters: &mut HashMap<String, Reporter>, lock: String, problems: Vec<Problem>) {
     if !problems.is_empty() {
         reporters.entry(lock).or_default().set(problems);

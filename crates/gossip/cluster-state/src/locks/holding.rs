@@ -1,8 +1,10 @@
-//! The state machine of the holding side: takes, renews and releases the locks of this host's jobs. Pure.
+//! State machine of a lock holder: acquires, renews and releases the locks of this host's jobs.
+//! Pure.
 //!
-//! Each lock goes through rounds of its own, so a silent grantor delays only the locks that it grants. A round begins after a
-//! request, a change of the jobs, or a rest of [`RENEW_INTERVAL`], but never during another round of its lock: the questions
-//! about one lock keep their order.
+//! Each lock goes through rounds of its own, so an unresponsive grantor delays only the locks that
+//! it grants. A round begins after a request, a change of the jobs, or a rest of
+//! [`RENEW_INTERVAL`], but never during another round of its lock: requests for one lock stay in
+//! order.
 //!
 //! | from | event | to |
 //! |---|---|---|
@@ -10,7 +12,7 @@
 //! | resting | a round begins without one | settling |
 //! | taking | the grantor grants the lock, or is optional and silent | taking, at the next one |
 //! | taking | it was the last one, names another holder, or is required and silent | settling; the attempts get their outcome |
-//! | settling | all grantors have answered or timed out | resting; the lock is forgotten if nothing needs it |
+//! | settling | all grantors have responded or timed out | resting; the lock is forgotten if nothing needs it |
 //!
 //! To settle is to renew the lock while there is a [`Demand`] for it, and otherwise to release it.
 
@@ -32,41 +34,43 @@ use super::{
     problems::{cannot_get, is_turn, runs_twice, turn_of, waits_for},
 };
 
-/// Interval of renewals.
+/// Interval between lock renewals.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
-/// Time after its last attempt for which a lock container counts as waiting. It makes one each second.
+/// How long after its last attempt a lock container counts as waiting. It retries every second.
 const WAITING_TTL: Duration = Duration::from_secs(5);
-/// Interval at which jobs that do not run are compared with the cluster.
+/// How often jobs that are not running are checked for possible overlaps with other hosts.
 const IDLE_INTERVAL: Duration = Duration::from_secs(5);
-/// Time after its start in which an agent leaves the locks of the previous one alone: their jobs may be about to start.
+/// How long after startup an agent leaves the previous agent's locks alone, as their jobs may be
+/// about to start.
 const INHERITED_FOR: Duration = Duration::from_secs(4);
 /// Maximum number of requests that wait for a round.
 const REQUESTS_MAX: usize = 256;
 
-/// A request to the holder.
+/// A request from the local API to the lock holder.
 #[derive(Debug)]
 pub enum Request {
-    /// One attempt of a lock container.
+    /// One attempt by a lock container to acquire its job's lock.
     Job {
-        /// A name such as `shop/migrate`.
+        /// The job's name, such as `shop/migrate`.
         job: String,
-        /// The services that it depends on.
+        /// The services that the job depends on.
         dependencies: Vec<String>,
         /// Receives the outcome.
         outcome_tx: oneshot::Sender<Outcome>,
     },
-    /// Takes or renews this host's turn to replace the containers of a service.
+    /// Acquires or renews the deploy lock, which lets this host replace the containers of a
+    /// service.
     Turn {
-        /// A name such as `shop/worker`.
+        /// The service's name, such as `shop/worker`.
         service: String,
         /// Receives the outcome.
         outcome_tx: oneshot::Sender<Outcome>,
     },
-    /// Ends the turn for this service.
+    /// Releases the deploy lock of this service.
     EndTurn(String),
 }
 
-/// Result of an attempt.
+/// Result of an attempt to acquire a lock.
 #[derive(Debug, Clone)]
 pub enum Outcome {
     /// The job may start, perhaps with a warning.
@@ -77,24 +81,25 @@ pub enum Outcome {
     Failed(Problem),
 }
 
-/// An effect that the holding side asks for.
+/// An action that [`Holding`] asks its driver to perform.
 #[derive(Debug)]
 pub enum Action {
-    /// Ask this grantor, which may be this host, and pass the result to [`Holding::handle_answer`], also after a timeout.
+    /// Send a request to this grantor, which may be this host, and pass the result to
+    /// [`Holding::handle_answer`], even after a timeout.
     Ask(String, LockQuestion),
-    /// Show these problems of this lock in place of the previous ones.
+    /// Report these problems for this lock, replacing the previous ones.
     Report(String, Vec<Problem>),
-    /// The same for the warnings about jobs that no lock protects.
+    /// Report these warnings about jobs that no lock protects, replacing the previous ones.
     ReportOverlaps(Vec<Problem>),
 }
 
-/// The locks that this host has or wants.
+/// State machine for the locks that this host holds or wants.
 #[derive(Debug)]
 pub struct Holding {
     locks: BTreeMap<String, JobLock>,
-    /// `None` once the locks of the previous agent are taken over.
+    /// When to take over the previous agent's locks; `None` once that is done.
     inherit_at: Option<Instant>,
-    /// Time of the last look at all jobs, and whether there was any.
+    /// When all jobs were last scanned, and whether there were any.
     surveyed_at: Instant,
     has_jobs: bool,
     actions: VecDeque<Action>,
@@ -112,7 +117,7 @@ impl Holding {
         }
     }
 
-    /// Returns the next effect. Poll until `None` after every input.
+    /// Returns the next action. Poll until `None` after every input.
     pub fn poll(&mut self) -> Option<Action> {
         self.actions.pop_front()
     }
@@ -123,13 +128,13 @@ impl Holding {
         rounds.chain(self.next_survey()).min()
     }
 
-    /// Whether it takes another request.
+    /// Whether another request can be queued.
     pub fn has_room(&self) -> bool {
         let queued = self.locks.values().map(|lock| lock.requests.len());
         queued.sum::<usize>() < REQUESTS_MAX
     }
 
-    /// Takes a request for the next round of its lock.
+    /// Queues a request for the next round of its lock.
     pub fn handle_request(&mut self, request: Request, seen: &Observation) {
         let name = match &request {
             Request::Job { job, .. } => job.clone(),
@@ -142,7 +147,7 @@ impl Holding {
         self.begin_due_rounds(seen);
     }
 
-    /// Takes a change of [`Observation::jobs`].
+    /// Handles a change of [`Observation::jobs`].
     pub fn handle_jobs(&mut self, seen: &Observation) {
         for lock in self.locks.values_mut() {
             lock.is_due = true;
@@ -159,7 +164,8 @@ impl Holding {
         self.begin_due_rounds(seen);
     }
 
-    /// Takes the result of an [`Action::Ask`]. An error is the end of a sentence about the grantor.
+    /// Handles the result of an [`Action::Ask`]. An error is a phrase that completes a sentence
+    /// starting with the grantor's name.
     pub fn handle_answer(
         &mut self,
         grantor: &str,
@@ -172,7 +178,7 @@ impl Holding {
                 job,
                 answer.map(|answer| answer.holder.filter(|holder| holder != host)),
             ),
-            // At a grantor that misses this, the lock ends for lack of renewals.
+            // If a grantor misses the unlock, the lock expires there because it is not renewed.
             LockQuestion::Unlock { job, .. } => (job, Ok(None)),
         };
         if let Some(lock) = self.locks.get_mut(job) {
@@ -217,7 +223,8 @@ impl Holding {
             .push_back(Action::ReportOverlaps(overlaps.collect()));
     }
 
-    /// Assumes that the previous agent has left a lock for each job, so that those of ended jobs are released.
+    /// Assumes that the previous agent left a lock for each job, so that the locks of exited jobs
+    /// are released.
     fn inherit(&mut self, seen: &Observation) {
         self.inherit_at = None;
         for (name, job) in &seen.jobs.by_name {
@@ -241,28 +248,28 @@ impl Holding {
     }
 }
 
-/// The place of a lock in its round.
+/// The stage of a lock's current round.
 #[derive(Debug)]
 enum Stage {
     Resting {
         until: Instant,
     },
-    /// Asks one of these after the other.
+    /// Acquiring the lock from these grantors, one after the other.
     Taking(Grantors),
-    /// Has asked all at once.
+    /// Renewing or releasing the lock at all grantors in parallel.
     Settling {
         outstanding: usize,
-        /// Other holders, by the grantors that name them.
+        /// Other hosts that hold the lock, keyed by the grantor that reported them.
         rivals: BTreeMap<String, String>,
     },
 }
 
-/// One lock.
+/// This host's state for one job lock or deploy lock.
 #[derive(Debug)]
 struct JobLock {
     name: String,
     stage: Stage,
-    /// Whether the next round begins without a rest.
+    /// Whether the next round should begin immediately.
     is_due: bool,
     /// Requests for the next round.
     requests: Vec<Request>,
@@ -339,7 +346,8 @@ impl JobLock {
         self.attempts.retain(|outcome_tx| !outcome_tx.is_closed());
     }
 
-    /// Asks the grantor that follows `previous`. After the last one, this host has the lock.
+    /// Requests the lock from the grantor after `previous`. If there is none left, this host has
+    /// the lock.
     fn take_after(
         &mut self,
         previous: Option<&str>,
@@ -356,7 +364,8 @@ impl JobLock {
         self.stage = Stage::Taking(grantors);
     }
 
-    /// `rival` is the holder that the grantor names, if that is another host.
+    /// Handles a grantor's response. `rival` is the holder that it reports, if that is another
+    /// host.
     fn handle_answer(
         &mut self,
         grantor: &str,
@@ -388,7 +397,7 @@ impl JobLock {
         }
     }
 
-    /// Returns the outcome of the attempts, if this answer ends them.
+    /// Returns the outcome for the pending attempts if this response makes them fail.
     fn refusal(
         &self,
         grantor: &str,

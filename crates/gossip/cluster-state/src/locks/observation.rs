@@ -1,4 +1,4 @@
-//! What the holder of locks knows about its host and its cluster at one time. Pure.
+//! A snapshot of the host and cluster state that the lock holder needs. Pure.
 
 use std::{net::SocketAddr, sync::Arc, time::Instant};
 
@@ -14,18 +14,18 @@ use super::{
 };
 use crate::member_meta::{Feature, MemberMeta};
 
-/// The facts that come with each input of [`super::holding::Holding`].
+/// The host and cluster state passed with each input to [`super::holding::Holding`].
 #[derive(Debug)]
 pub struct Observation {
-    /// The catalog, which has the hosts with data.
+    /// The published view, which says which hosts have each service's data.
     pub view: Arc<View>,
     /// The members that are alive or suspect.
     pub members: Arc<Vec<Member>>,
     /// The gossip address of this host.
     pub address: SocketAddr,
-    /// The containers of jobs.
+    /// The job containers on this host.
     pub jobs: Jobs,
-    /// The time.
+    /// The current time.
     pub now: Instant,
 }
 
@@ -55,7 +55,7 @@ impl Observation {
             let has_locks = MemberMeta::parse(&member.meta).supports(Feature::Locks);
             members.insert(member.name.clone(), has_locks);
         }
-        // Its metadata may lack the room to say so.
+        // This host always supports locks, even if its metadata has no space left to say so.
         members.insert(self.hostname().to_owned(), true);
         members
     }

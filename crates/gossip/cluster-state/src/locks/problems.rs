@@ -1,4 +1,4 @@
-//! The texts about locks, for `doctor` and the logs of lock containers. Pure.
+//! Problem messages about locks, for `doctor` and the logs of lock containers. Pure.
 
 use std::collections::BTreeSet;
 
@@ -9,12 +9,12 @@ use sys::text::at_most;
 use super::{grantor::FILE, grantor_choice::Members};
 
 const PART: &str = "compose";
-/// Maximum number of hosts that a text names.
+/// Maximum number of hosts named in one message.
 const HOSTS_MAX: usize = 4;
-/// Beginning of the name of a turn. No job has a blank in its name.
+/// Name prefix of deploy locks. It cannot clash with a job, as job names contain no spaces.
 const TURN_PREFIX: &str = "deploy of ";
 
-/// Name of the lock by which hosts take turns to replace a service.
+/// Returns the name of the deploy lock, which lets one host at a time replace a service.
 pub(super) fn turn_of(service: &str) -> String {
     format!("{TURN_PREFIX}{service}")
 }
@@ -28,7 +28,7 @@ fn work(lock: &str) -> &'static str {
     if is_turn(lock) { "deploy" } else { "job" }
 }
 
-/// Names that work at the beginning of a sentence.
+/// Returns the display name of the job or deploy that a lock is for.
 fn title(lock: &str) -> String {
     match is_turn(lock) {
         true => format!("the {lock}"),
@@ -64,7 +64,7 @@ pub(super) fn waits_for(
         Some(_) => problem
             .because("that host left the cluster while holding the lock")
             .fix("wait until the lock expires"),
-        // No agent has seen its death, so there is no dead host to forget.
+        // No agent has seen the holder die, so `members --forget` would not work.
         None if !members.contains_key(holder) => problem.because(WITHOUT_AGENT).fix(format!(
             "start the agent on {holder}; if that host is permanently gone, delete {} in the \
              state directory of {grantor}, and restart the agent on {grantor}",
@@ -96,7 +96,8 @@ pub(super) fn runs_twice(job: &str, holder: &str) -> Problem {
     .fix("stop it on one of the two hosts, and check its data")
 }
 
-/// Returns a warning if other hosts have services of the job's project, and this host or one of those takes no locks.
+/// Returns a warning if other hosts have services of the job's project, and this host or one of
+/// those does not use locks.
 pub(super) fn may_overlap(
     job: &str,
     is_without_lock: bool,

@@ -1,10 +1,11 @@
 //! Gossip metadata of a member: the two fields of Go Sidecar, which its peers decode, and those of
 //! this agent, which Go Sidecar ignores.
 //!
-//! Released agents search the text for fields, so the order and spelling of [`MemberMeta::encode`] are fixed.
+//! Released agents search the text for fields, so the order and spelling of [`MemberMeta::encode`]
+//! are fixed.
 //!
-//! [`MemberMeta::parse`] reads all fields. [`kind`], [`host_key`] and the other functions read one at less cost, for each message
-//! of gossip and for searches among all members.
+//! [`MemberMeta::parse`] reads all fields. [`kind`], [`host_key`] and the other functions read a
+//! single field more cheaply, for use on every gossip message and when searching all members.
 
 use std::{borrow::Cow, net::SocketAddr, time::Duration};
 
@@ -19,7 +20,8 @@ use sys::version::Version;
 /// member, and state exchanges compare digests first. An incompatible protocol needs another
 /// number.
 const GENERATION: &str = "1";
-/// The level of this agent, see [`MemberMeta::supports`]. A field for each feature would take room from the cluster's name.
+/// The feature level of this agent; see [`MemberMeta::supports`]. One field per feature would take
+/// space away from the cluster name.
 const LEVEL: u64 = 8;
 
 /// Start of the field with the value of [`Tunnels`].
@@ -29,7 +31,7 @@ const HOST_KEY: &str = ",\"HostKey\":\"";
 /// Start of the field with the cluster's identity, or zeros, and the hash of the seeds: `IDENTITY-HASH`, hexadecimal.
 const CLUSTER: &str = ",\"Cluster\":\"";
 
-/// Encoding of a membership in this metadata.
+/// Reads and writes the cluster membership in this metadata format.
 pub const MEMBERSHIP: MembershipCodec = MembershipCodec {
     read: membership,
     write: replace_membership,
@@ -51,63 +53,65 @@ pub struct NameTooLong {
 pub enum Feature {
     /// Tests on request whether it can connect to the requesting host, see [`crate::reachability`].
     ReachTests,
-    /// Answers questions for its history.
+    /// Responds to history queries.
     History,
-    /// Answers questions for the gossip keys.
+    /// Responds to requests for the gossip keys.
     GossipKeys,
     /// Supports the requests of [`crate::route_ack`] for routing.
     RoutingAcks,
-    /// Answers questions for its traffic.
+    /// Responds to traffic queries.
     Traffic,
-    /// Lets its claims of ServicePorts wait for their owners.
+    /// Makes its ServicePort claims wait while another service owns the port.
     WaitingClaims,
-    /// Answers the questions of [`crate::departures`].
+    /// Responds to the queries of [`crate::departures`].
     Departures,
-    /// Has a [`crate::detached::change_feed`], and tests the address of a host that is no member.
+    /// Has a [`crate::detached::change_feed`], and tests the address of a host that is not a
+    /// member.
     DetachedHosts,
-    /// Answers the questions of [`crate::data_homes`], and routes by their result.
+    /// Responds to the queries of [`crate::data_homes`], and routes according to the homes.
     Homes,
-    /// Answers the questions of [`crate::locks`].
+    /// Responds to the requests of [`crate::locks`].
     Locks,
-    /// Answers the questions of [`crate::inventories`] and [`crate::data_homes::machine_copy`].
+    /// Responds to the queries of [`crate::inventories`] and [`crate::data_homes::machine_copy`].
     Inventories,
-    /// Answers questions for its problems and releases.
+    /// Responds to queries for its problems and releases.
     Problems,
 }
 
-/// The use of tunnels by a member that accepts them.
+/// Whether tunnels are optional or required, for a member that accepts them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Tunnels {
-    /// Its instances can also be reached directly.
+    /// The member's instances can also be reached directly.
     Accepted = 1,
-    /// It wants all traffic to use them.
+    /// All traffic to the member must use tunnels.
     Required = 2,
 }
 
 /// What a member announces about itself. A field that is absent or malformed is empty.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberMeta<'a> {
-    /// Its program.
+    /// The software that the member runs.
     pub kind: Kind,
-    /// Name of its cluster.
+    /// Name of the member's cluster.
     pub cluster_name: Cow<'a, str>,
-    /// Its zone, unchecked; see [`Self::locality`].
+    /// The member's zone, not validated; see [`Self::locality`].
     pub zone: &'a str,
-    /// Its region, unchecked.
+    /// The member's region, not validated.
     pub region: &'a str,
-    /// Present if it accepts tunnels.
+    /// Set if the member accepts tunnels.
     pub tunnels: Option<Tunnels>,
-    /// Fingerprint of its key. Only a connection proves it. A member with one accepts the peer connections of `keys`.
+    /// Fingerprint of the member's host key; unverified until a connection proves it. A member that
+    /// has one accepts the peer connections of `keys`.
     pub host_key: Option<Fingerprint>,
-    /// Start of the agent, in whole seconds; see `replica::restart_records`.
+    /// Start time of the agent, in whole seconds; see `replica::restart_records`.
     pub started: Option<Timestamp>,
     /// The announced version, which is only displayed; see [`Self::release`].
     pub version: Option<Version<'a>>,
-    /// The number that stands for its features, in the field `Queries`.
+    /// The feature level, announced in the JSON field `Queries`.
     pub level: u64,
-    /// Its cluster and seeds.
+    /// The member's cluster identity and the hash of its seeds.
     pub membership: Option<Membership>,
-    /// Whether it has [`Feature::ReachTests`], which has a field of its own.
+    /// Whether the member has [`Feature::ReachTests`], which is announced in a separate field.
     pub tests_reach: bool,
 }
 
@@ -129,7 +133,8 @@ struct RawFields<'a> {
 }
 
 impl<'a> RawFields<'a> {
-    /// A JSON object without the generation of this agent, or no metadata, is Go Sidecar's.
+    /// Metadata that is empty, or a JSON object without this agent's `Generation`, comes from Go
+    /// Sidecar.
     fn parse(meta: &'a [u8]) -> (Kind, Self) {
         if meta.is_empty() {
             return (Kind::Go, Self::default());
@@ -147,7 +152,7 @@ fn raw(field: Option<&RawValue>) -> &str {
     field.map_or("", RawValue::get)
 }
 
-/// Returns the content of a string, with its escapes.
+/// Returns the contents of a JSON string, without unescaping them.
 fn unquoted(field: Option<&RawValue>) -> &str {
     let rest = raw(field).strip_prefix('"');
     rest.and_then(|rest| rest.strip_suffix('"'))
@@ -172,7 +177,7 @@ impl<'a> MemberMeta<'a> {
         }
     }
 
-    /// Reads the metadata of any program.
+    /// Parses the metadata of any member, whatever software it runs.
     pub fn parse(meta: &'a [u8]) -> Self {
         let (kind, fields) = RawFields::parse(meta);
         let cluster_name = match unquoted(fields.cluster_name) {
@@ -206,7 +211,8 @@ impl<'a> MemberMeta<'a> {
         }
     }
 
-    /// Writes the metadata of an agent. Optional fields are left out if a long cluster name leaves no room for them.
+    /// Writes the metadata of an agent. Optional fields are left out if a long cluster name leaves
+    /// no space for them.
     ///
     /// # Errors
     /// The cluster name is too long.
@@ -224,7 +230,7 @@ impl<'a> MemberMeta<'a> {
             room -= field.len();
             field
         };
-        // The fields get room in this order.
+        // If space is short, the fields take priority in this order.
         let level = if_room((self.level > 0).then(|| level_field(self.level)));
         let tests_reach = if_room(self.tests_reach.then(|| ",\"TestsReach\":1".to_owned()));
         let tunnels = if_room(
@@ -241,7 +247,8 @@ impl<'a> MemberMeta<'a> {
             self.version
                 .map(|Version { number, commit }| format!(",\"Version\":\"{number}+{commit}\"")),
         );
-        // They are written in this order. Released agents find `TestsReach` only at the end, and `Started` only before a comma.
+        // The fields are written in this order. Released agents find `TestsReach` only at the end,
+        // and `Started` only before a comma.
         for field in [
             tunnels,
             host_key,
@@ -288,7 +295,8 @@ impl<'a> MemberMeta<'a> {
         self.kind == Kind::Ours && is_announced
     }
 
-    /// Returns the version of the agent; `None` for other programs, or if the cluster's name has left no room for it.
+    /// Returns the version of the agent; `None` for other software, or if the cluster's name has
+    /// left no space for it.
     pub fn release(&self) -> Option<Version<'a>> {
         if self.kind != Kind::Ours {
             return None;
@@ -296,7 +304,8 @@ impl<'a> MemberMeta<'a> {
         if self.version.is_some() {
             return self.version;
         }
-        // The first three releases announce no version, but each of them has another level.
+        // The first three releases announce no version, but each of them has a different feature
+        // level.
         let number = match self.level {
             0 if self.required_fields().len() + level_field(LEVEL).len() < META_BYTES_MAX => {
                 "0.1.0"
@@ -308,7 +317,7 @@ impl<'a> MemberMeta<'a> {
         Some(Version { number, commit: "" })
     }
 
-    /// Returns the place of the member, if it has announced a valid one.
+    /// Returns the member's zone and region, if it has announced valid ones.
     pub fn locality(&self) -> Option<Locality> {
         let is_known = !(self.zone.is_empty() && self.region.is_empty());
         let is_valid = Locality::is_name(self.zone) && Locality::is_name(self.region);
@@ -343,7 +352,7 @@ pub fn host_key(meta: &[u8]) -> Option<Fingerprint> {
     find_string(meta, HOST_KEY)?.parse().ok()
 }
 
-/// Returns only whether there are [`MemberMeta::tunnels`].
+/// Whether [`MemberMeta::tunnels`] is set, without parsing the other fields.
 pub fn accepts_tunnels(meta: &[u8]) -> bool {
     str::from_utf8(meta).is_ok_and(|text| text.contains(TUNNELS))
 }
@@ -358,9 +367,9 @@ pub fn cluster_of(name: &str, members: &[Member]) -> Option<ClusterId> {
     membership(&members.iter().find(|member| member.name == name)?.meta)?.cluster
 }
 
-/// Returns the string that follows the start of a field, without parsing the others.
+/// Returns the string value after the field prefix `start`, without parsing the other fields.
 fn find_string<'a>(meta: &'a [u8], start: &str) -> Option<&'a str> {
-    // Quotes inside other values are escaped, so the text is the key.
+    // Quotes inside other values are escaped, so a match can only be the key.
     let (_, value) = str::from_utf8(meta).ok()?.split_once(start)?;
     Some(value.split_once('"')?.0)
 }
@@ -389,7 +398,7 @@ fn parse_membership(text: &str) -> Option<Membership> {
     })
 }
 
-/// Returns this host's metadata with another membership, if there is room for it.
+/// Returns this host's metadata with the membership replaced, if it fits.
 fn replace_membership(meta: &[u8], membership: Membership) -> Bytes {
     let mut own = MemberMeta::parse(meta);
     own.membership = Some(membership);

@@ -46,7 +46,7 @@ fn fields_get_room_in_the_order_of_their_importance() {
         "Started",
         "Version",
     ];
-    // These fields take 12, 15, 12, 45, 38, 21 and 27 bytes.
+    // The optional fields take 12, 15, 12, 45, 38, 21 and 27 bytes.
     for (room, expected) in [
         (
             170,

@@ -1,10 +1,13 @@
-//! Broken paths between this host and single members, as behind a firewall's rule or a stale route.
+//! Detects broken network paths between this host and individual members, such as a firewall rule
+//! or a stale route.
 //!
-//! Such a member stays alive, because relays answer for it or because it refutes each suspicion. This host then connects to
-//! its gossip port. While that fails, the member's instances are in the reserve of this host's routes.
+//! Such a member stays alive, because indirect pings reach it or because it refutes each suspicion.
+//! This host then connects to its gossip port. While that fails, this host's routes keep the
+//! member's instances in reserve.
 //!
-//! A firewall that tracks connections may pass all pings. Then only the tests that the member requests fail. Such a path is
-//! reported and changes no route: the fault may be that of one port.
+//! A stateful firewall may let all pings through. Then only the reachability tests that the member
+//! requests fail. Such a path is reported but changes no route, as the fault may affect only one
+//! port.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -25,7 +28,8 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Maximum members under test.
 pub const PEERS_MAX: usize = 256;
 
-/// Publishes the broken paths, without end. `unreached_rx` names the members whose requested tests have failed.
+/// Tests and publishes the broken paths; never returns. `unreached_rx` names the members whose
+/// requested reachability tests have failed.
 pub async fn watch(
     gossip: Handle,
     mut unreached_rx: mpsc::Receiver<String>,

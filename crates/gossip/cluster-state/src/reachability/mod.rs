@@ -44,15 +44,15 @@ use routes::{View, is_loopback};
 pub const REPORT_TIMEOUT: Duration = Duration::from_secs(6);
 /// Maximum endpoints that a peer tests for one request, chosen at random.
 const ENDPOINTS_MAX: usize = 16;
-/// Maximum concurrent requests that a host handles; others get no answer.
+/// Maximum number of test requests that a host handles concurrently; further ones get no response.
 const TESTS_MAX: usize = 4;
-/// Connect timeout. Linux repeats a lost connection request after 1 s.
+/// Connect timeout. Linux retransmits a lost SYN after 1 s.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(2500);
 
 /// Reports by the name of their peer.
 pub type Reports = BTreeMap<String, ReachReport>;
 
-/// Report of a peer.
+/// A peer's report on whether it can connect to this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReachReport {
@@ -62,7 +62,7 @@ pub struct ReachReport {
     gossip: Option<String>,
     /// Endpoints that refused the connection.
     pub(crate) instances: Vec<UnreachableEndpoint>,
-    /// `None` from agents before 0.5.0.
+    /// The peer that ran the test; `None` from agents before 0.5.0.
     pub(crate) tester: Option<Tester>,
 }
 
@@ -88,7 +88,7 @@ impl ReachReport {
 #[serde(default)]
 pub struct Tester {
     pub(crate) name: String,
-    /// The parts of its [`memberlist::Membership`].
+    /// The two parts of the tester's [`memberlist::Membership`].
     cluster: Option<String>,
     seeds: u32,
     pub(crate) has_instances: bool,
@@ -148,7 +148,8 @@ pub(crate) fn endpoints(snapshot: &Snapshot, host: &str) -> BTreeSet<AnnouncedEn
     alive.flat_map(|service| endpoints_of(service)).collect()
 }
 
-/// Returns those to which this host connects. Between private hosts there are none, and their ports may be closed.
+/// Returns the endpoints of `host` that this host connects to directly. There are none if either
+/// host is private, as their ports may be closed.
 fn direct_endpoints(view: &View, host: &str) -> Vec<AnnouncedEndpoint> {
     let peer = view.catalog.tunnel_hosts.get(host);
     match view.host.is_private || peer.is_some_and(|peer| peer.is_private) {
@@ -172,7 +173,7 @@ fn endpoints_of(service: &Service) -> impl Iterator<Item = AnnouncedEndpoint> {
     })
 }
 
-/// Returns the reason why a connection fails.
+/// Awaits a connection attempt with a timeout, and returns the error message if it fails.
 pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) -> Option<String> {
     match timeout(CONNECT_TIMEOUT, connecting).await {
         Ok(Ok(_)) => None,
@@ -181,10 +182,10 @@ pub(crate) async fn failure<T>(connecting: impl Future<Output = io::Result<T>>) 
     }
 }
 
-/// Request to test the asking host.
+/// Asks a peer to test whether it can connect to the sender.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct ReachQuestion {
-    /// Its gossip address; `None` for the one in the list of members.
+    /// The sender's gossip address; `None` to use the one in the member list.
     pub(crate) address: Option<SocketAddr>,
     pub(crate) name: String,
 }
@@ -209,8 +210,9 @@ impl Question for ReachQuestion {
     }
 }
 
-/// Returns the answerer for test requests of other hosts. It blocks until the connections are tested. `unreached_tx` gets the
-/// names of the hosts with instances that fail a test, for [`crate::reachability::broken_paths`].
+/// Returns the handler for other hosts' test requests. It blocks until the connections are tested.
+/// `unreached_tx` gets the names of the hosts with instances that fail a test, for
+/// [`crate::reachability::broken_paths`].
 pub fn answerer(
     gossip: memberlist::Handle,
     unreached_tx: mpsc::Sender<String>,
@@ -228,7 +230,7 @@ pub fn answerer(
         let test = test(address, chosen.collect());
         let mut report = tokio::runtime::Handle::current().block_on(test);
         if !report.is_success() && has_instances(&view.catalog, name) {
-            // If the queue is full, the host asks again.
+            // If the queue is full, the host's next request reports the failure again.
             let _ = unreached_tx.try_send(name.to_owned());
         }
         let members = gossip.members_changed().borrow().clone();
@@ -250,7 +252,8 @@ async fn test(address: SocketAddr, endpoints: Vec<AnnouncedEndpoint>) -> ReachRe
             })
         });
     }
-    // Members count a reset as an error, and a connection without a message as a test.
+    // Use a full connection for gossip: members log a reset as an error, but recognise a connection
+    // without a message as a test.
     let gossip = failure(TcpStream::connect(address)).await;
     let mut instances: Vec<UnreachableEndpoint> =
         tests.join_all().await.into_iter().flatten().collect();
@@ -286,7 +289,7 @@ pub(crate) fn evaluate_reports(reports: &Reports, own: &str, address: SocketAddr
 /// Returns the endpoints that a peer could not connect to, each once.
 pub(crate) fn unreachable_instances(reports: &Reports) -> Vec<UnreachableInstance> {
     let mut instances: Vec<UnreachableInstance> = Vec::new();
-    // If others connect, the broken path of a peer explains its failures.
+    // If other peers can connect, a failing peer's broken path explains its failures, so skip it.
     let is_reachable = reports.values().any(ReachReport::is_success);
     let reports = reports.iter();
     for (peer, report) in reports.filter(|(_, report)| report.is_success() == is_reachable) {

@@ -1,4 +1,4 @@
-//! Problems of this host's place in its cluster: its address, and the paths to its peers.
+//! Problems with this host's connectivity: its advertised address, and the paths to its peers.
 
 use std::net::SocketAddr;
 
@@ -9,10 +9,10 @@ use tokio::sync::watch;
 
 use crate::status::{ClosedPath, ClusterStatus, UnreachableInstance, UnreachablePeer};
 
-/// Maximum number of peers in one cause.
+/// Maximum number of peers named in one problem.
 const PEERS_MAX: usize = 4;
 
-/// Reports the problems of each status of the host `own`.
+/// Reports the problems of the host `own` whenever its cluster status changes.
 pub async fn report(own: String, mut status_rx: watch::Receiver<ClusterStatus>) {
     let mut reporter = Reporter::default();
     while status_rx.changed().await.is_ok() {
@@ -48,7 +48,8 @@ pub(crate) fn unreachable_address(address: SocketAddr, reason: &str) -> Problem 
     problem.fix(remedy).run("SIDECAR_ADVERTISE_IP=")
 }
 
-/// Returns the problem of [`unreachable_address`] for a detached host. That is a failure only if it has instances.
+/// Adapts the problem from [`unreachable_address`] to a detached host. It is a failure only if the
+/// host has instances, and otherwise a warning.
 pub(crate) fn detached(problem: Problem, has_instances: bool) -> Problem {
     let cause = format!(
         "{}; this host can use services, but cannot provide any",
@@ -113,7 +114,8 @@ fn udp(closed: &[ClosedPath], direction: &str) -> Option<Problem> {
     )))
 }
 
-/// The peer that has tried differs from round to round, so only the cause names it.
+/// Returns the problem of an instance that peers cannot connect to. The testing peer differs from
+/// round to round, so only the cause names it.
 fn instance(instance: &UnreachableInstance) -> Problem {
     let (service, id, endpoint) = (&instance.service, &instance.id, instance.endpoint);
     let (ip, port) = (shell_word(&endpoint.ip().to_string()), endpoint.port());

@@ -39,7 +39,8 @@ impl Replica {
 
     /// Returns the instances that a member had at its last contact.
     fn last_instances(&self, name: &str, last_heard: Option<Timestamp>) -> Vec<Arc<Service>> {
-        // A Go Sidecar writes tombstones for a host that it finds dead, and they may arrive before the news of the death.
+        // A Go Sidecar writes tombstones for a host that it finds dead, and they may arrive before
+        // the notification of the death.
         let has_go_peer = self.go_members.iter().any(|member| member != name);
         let buried_after = last_heard.filter(|_| has_go_peer);
         let host = self.snapshot().hosts.get(name);
@@ -63,7 +64,7 @@ impl Replica {
         self.state.end_silence(name);
     }
 
-    /// Removes all entries.
+    /// Removes all departed-host entries.
     pub(crate) fn clear_departed(&mut self) {
         self.state.clear_departed();
     }
@@ -79,8 +80,8 @@ mod tests {
     use super::*;
     use crate::{member_meta::Kind, test_cluster::member, writer};
 
-    /// Returns the entry of a host that has been silent for 5 s, and of whose instances one was removed a minute ago
-    /// and one has a tombstone of just now.
+    /// Returns the entry of a host that has been silent for 5 s. One of its instances was removed a
+    /// minute ago, and another has a fresh tombstone.
     fn death_beside(peer: Kind) -> Arc<DepartedHost> {
         let start = writer::now();
         let silence = Duration::from_secs(5);

@@ -13,10 +13,10 @@ use sys::backoff::Backoff;
 
 use super::{InstanceKey, Replica};
 
-/// Delays between a change and its reload. The first lets the record arrive. They grow so that a rotating DNS name does not
-/// reload every HAProxy in the cluster at each change.
+/// Backoff between an address change and its reload. The first delay lets the record arrive. Delays
+/// grow so that a rotating DNS name does not reload every HAProxy in the cluster on each change.
 const DELAYS: Backoff = Backoff::new(Duration::from_secs(2), DELAY_MAX);
-/// The longest of them, and the time without a change that resets them.
+/// The maximum reload delay, and the time without a change that resets the backoff.
 const DELAY_MAX: Duration = Duration::from_secs(300);
 /// Minimum delay of a second reload, for a Go Sidecar that has missed the record and gets it in its next state exchange.
 const REPEAT_AFTER: Duration = Duration::from_secs(30);
@@ -80,7 +80,8 @@ impl Replica {
         let Some(moved) = moved.filter(|_| !self.go_members.is_empty()) else {
             return;
         };
-        // It keeps the name and the mode, since Go Sidecar may take the mode of a service from a tombstone.
+        // The tombstone keeps the name and proxy mode, since Go Sidecar may take a service's mode
+        // from a tombstone.
         let tombstone = Service {
             id: format!(
                 "go-reload-{:x}",

@@ -1,7 +1,9 @@
-//! Holds, by which a deploy keeps calls from the new instances of a service until it has judged them.
+//! Holds, with which a deploy keeps traffic away from a service's new instances until it has
+//! verified them.
 //!
-//! A held instance is announced as draining, from its first record on, while another instance can take its calls. A hold is
-//! independent of drains. It is not stored and expires soon, since the deploy may be killed.
+//! A held instance is announced as draining, from its first record on, as long as another instance
+//! can take its traffic. A hold is independent of drains. It is not stored and expires quickly,
+//! since the deploy may be killed.
 
 use std::time::{Duration, Instant};
 
@@ -14,19 +16,19 @@ const HOLD_TTL: Duration = Duration::from_secs(5);
 /// Maximum number of services with a hold.
 pub const HOLDS_MAX: usize = 256;
 
-/// A change to the hold of a service.
+/// A command that starts, renews or ends the hold on a service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum HoldOrder {
-    /// Start or renew it.
+    /// Start or renew the hold.
     Take {
-        /// IDs of the instances that it does not cover.
+        /// IDs of the instances that the hold does not cover.
         except: Vec<String>,
     },
-    /// End it.
+    /// End the hold.
     End,
 }
 
-/// Refusal of a hold beyond [`HOLDS_MAX`]. Nothing has changed.
+/// Error: a hold was rejected because [`HOLDS_MAX`] is reached. Nothing has changed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TooManyHolds;
 
@@ -35,7 +37,7 @@ pub(super) struct Hold {
     service: String,
     except: Vec<String>,
     pub(super) until: Instant,
-    /// Whether its instances get calls, for lack of others.
+    /// Whether the held instances get traffic anyway, because there are no others.
     is_suspended: bool,
 }
 
@@ -67,7 +69,7 @@ impl Replica {
         Ok(())
     }
 
-    /// Ends the holds that have expired, and decides on the others again after an input.
+    /// Ends expired holds, and re-evaluates the others after an input.
     pub(crate) fn review_holds(&mut self, now: Now) {
         for index in (0..self.holds.len()).rev() {
             let hold = &self.holds[index];
@@ -83,7 +85,7 @@ impl Replica {
         }
     }
 
-    /// Whether a hold keeps calls from an own instance.
+    /// Whether a hold keeps traffic away from a local instance.
     pub(super) fn is_held(&self, instance: &Service) -> bool {
         let mut holds = self.holds.iter();
         holds.any(|hold| !hold.is_suspended && self.covers(hold, instance))
@@ -95,7 +97,9 @@ impl Replica {
             && !hold.except.contains(&instance.id)
     }
 
-    /// An instance that has begun to serve goes on. Otherwise those of two hosts would make way for each other without end.
+    /// Whether the held instances must get traffic because nothing can substitute for them. Once
+    /// one is serving it continues; otherwise instances on two hosts would yield to each other
+    /// forever.
     fn must_suspend(&self, hold: &Hold) -> bool {
         let groups = [Claimants::InProject, Claimants::OfService];
         let mut has_substitute = false;
@@ -117,7 +121,7 @@ impl Replica {
         if instance.hostname != self.hostname {
             return !instance.traits.has_data() && !instance.lacks_tunnel();
         }
-        // One that is stopping is alive only because the held ones are not.
+        // A stopping instance is announced as alive only because the held ones are not.
         let own = self.instances.get(&key_of(instance));
         own.is_none_or(|own| !own.can_serve)
     }

@@ -42,12 +42,12 @@ impl Replica {
         }
     }
 
-    /// Whether the drain of the host covers an own instance.
+    /// Whether the host-wide drain covers a local instance.
     pub(super) fn is_drained_with_host(&self, key: &InstanceKey) -> bool {
         self.host_drain().is_some() && key.0 == self.hostname
     }
 
-    /// Whether an own instance drains, by itself or with its host.
+    /// Whether a local instance is drained, individually or with its host.
     pub(super) fn is_drained(&self, key: &InstanceKey) -> bool {
         self.drains.has(key) || self.is_drained_with_host(key)
     }

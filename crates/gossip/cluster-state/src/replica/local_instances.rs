@@ -16,20 +16,21 @@ use super::{InstanceKey, RecordBroadcast, Replica, key_of};
 use crate::drains::DrainOrder;
 use health::LocalUpdate;
 
-/// Time after a crash in which other instances may have crashed with it: each host may have seen the others' as alive.
+/// Window after a crash in which other instances may have crashed too, while each host still saw
+/// the others' instances as alive.
 const CRASH_TOGETHER: Duration = Duration::from_secs(2);
 
-/// Maximum number of names that are remembered of one container.
+/// Maximum number of names remembered for one container.
 const CONTAINER_NAMES_MAX: usize = 8;
 
 /// Refresh interval of unchanged records, if a peer needs refreshes: Go peers forget records
-/// without a new stamp after 80 s (Go Sidecar refreshes every 60 s).
+/// without a new timestamp after 80 s (Go Sidecar refreshes every 60 s).
 const REFRESH_EVERY: Duration = Duration::from_secs(60);
-/// Refresh intervals are shorter than [`REFRESH_EVERY`] by up to this much, so that records found
-/// together do not stay together.
+/// Jitter: refresh intervals are up to this much shorter than [`REFRESH_EVERY`], so that records
+/// discovered together are not all refreshed at once.
 const REFRESH_SPREAD: Duration = Duration::from_secs(10);
 
-/// An instance of this host after a drain or undrain command.
+/// The state of a local instance after a drain or undrain command.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Commanded {
     /// Name of the service.
@@ -40,7 +41,7 @@ pub struct Commanded {
     pub status: Status,
     /// Automatic end of the drain, if any.
     pub until: Option<Timestamp>,
-    /// Whether the drain of its host covers it.
+    /// Whether the host-wide drain covers the instance.
     pub is_host_drained: bool,
 }
 
@@ -50,22 +51,23 @@ pub(super) struct LocalInstance {
     /// The instance as last reported by the health checks.
     pub(super) service: Service,
     pub(super) checked: bool,
-    /// Whether it can serve although its status says otherwise.
+    /// Whether the instance can still serve requests although its status says otherwise.
     pub(super) can_serve: bool,
-    /// Whether it is a target of the static file.
+    /// Whether the instance comes from the static discovery file.
     is_static: bool,
     /// Names of its container, including former ones: a deploy may rename the old container to free its name.
     container_names: Vec<String>,
-    /// Its crash, which is announced while no other instance makes up for it.
+    /// Set if the instance has crashed. The crash is announced until another instance replaces it.
     crash: Option<CrashedInstance>,
-    /// Whether it serves, or is shown after a crash, because no other instance makes up for it.
+    /// Whether the instance keeps serving, or stays listed after a crash, because no other instance
+    /// replaces it.
     is_last: bool,
     /// Creation time known to this agent or a previous one. A static file does not contain the age
     /// of a service, which can decide the owner of a port.
     pub(super) first_created: Timestamp,
-    /// Whether it was part of the first listing of its source.
+    /// Whether the instance was in its discovery source's first listing.
     pub(super) is_found_at_start: bool,
-    /// Whether its claims of ServicePorts were decided since it last changed.
+    /// Whether the instance's ServicePort claims have been decided since it last changed.
     pub(super) are_claims_decided: bool,
     /// Time of the next refresh, if a peer needs refreshes.
     refresh_at: Instant,
@@ -74,11 +76,13 @@ pub(super) struct LocalInstance {
     pub(super) refuted: Option<(Instant, u8)>,
 }
 
-/// A crash, and whether it can still become the last one.
+/// When an instance crashed, and until when it may still turn out to be its service's last
+/// instance.
 #[derive(Debug, Clone, Copy)]
 struct CrashedInstance {
     ended: Timestamp,
-    /// From then on, an instance that has been replaced stays gone; `None` until the first announcement.
+    /// After this time, an instance that has been replaced is not listed again; `None` until the
+    /// first announcement.
     settled_at: Option<Instant>,
 }
 
@@ -89,10 +93,10 @@ struct ReportedHealth {
     crashed_at: Option<Timestamp>,
 }
 
-/// Treatment of a record that has not changed.
+/// What to do with a record that has not changed.
 enum IfUnchanged {
     Skip,
-    /// Publish it with a new stamp.
+    /// Publish it with a new timestamp.
     Refresh,
 }
 
@@ -101,7 +105,8 @@ enum IfUnchanged {
 pub(super) struct LocalInstances {
     all: BTreeMap<InstanceKey, LocalInstance>,
     by_service: BTreeSet<(String, InstanceKey)>,
-    /// Those that can serve against their status, or have crashed. Only they can be the last ones of their services.
+    /// Instances that can serve despite their status, or have crashed. Only these can be the last
+    /// instance of their service.
     fallbacks: BTreeSet<InstanceKey>,
 }
 
@@ -114,7 +119,7 @@ impl Deref for LocalInstances {
 }
 
 impl LocalInstances {
-    /// The indexed fields change only by [`Self::insert`].
+    /// Do not change indexed fields through this reference; use [`Self::insert`] for that.
     pub(super) fn get_mut(&mut self, key: &InstanceKey) -> Option<&mut LocalInstance> {
         self.all.get_mut(key)
     }
@@ -158,7 +163,8 @@ impl LocalInstance {
         }
     }
 
-    /// Whether it may have to serve, or to be shown after a crash, because its service has no other instance.
+    /// Whether the instance may have to keep serving, or stay listed after a crash, if its service
+    /// has no other instance.
     fn can_be_last(&self, now: Now) -> bool {
         let is_unsettled = self.crash.is_some_and(|crash| {
             self.is_last || crash.settled_at.is_none_or(|at| now.monotonic < at)
@@ -166,10 +172,12 @@ impl LocalInstance {
         self.can_serve || is_unsettled
     }
 
-    /// Whether `other` is an instance of the same service. After a crash, also one of another service that claims one of
-    /// its ports: the port would stay with the crashed service for ever.
+    /// Whether `other` could replace this instance: it belongs to the same service or, after a
+    /// crash, to another service that claims one of this instance's ports. Otherwise the port would
+    /// stay with the crashed service forever.
     ///
-    /// A claim that was waiting before the crash is no replacement. Otherwise a restart loop would give it the clients.
+    /// A claim that was already waiting before the crash is not a replacement, or a restart loop
+    /// would hand it the clients.
     fn competes_with(&self, other: &Service) -> bool {
         if other.name == self.service.name {
             return true;
@@ -184,22 +192,23 @@ impl LocalInstance {
         claims.any(|claim| claim.claim_state != ClaimState::Waiting || other.created >= crash.ended)
     }
 
-    /// Whether `other`, which competes with it, makes up for it. When the last ones of two hosts stop or crash
-    /// together, the newer one stays.
+    /// Whether the competing instance `other` replaces this one. When the last instances on two
+    /// hosts stop or crash together, the newer one stays.
     fn is_replaced_by(&self, other: &Service, own_age: &(Timestamp, InstanceKey)) -> bool {
         match other.status {
             Status::Tombstone => false,
             Status::Alive if self.crash.is_none() => !self.is_last || is_newer(other, own_age),
             _ if self.crash.is_none() => false,
             _ if self.is_wanted_beside(other) => false,
-            // It may have crashed as well.
+            // `other` may have crashed as well.
             Status::Unhealthy => !self.is_last || is_newer(other, own_age),
             _ => true,
         }
     }
 
-    /// Whether it has crashed, and is missed although `other` runs. Compose removes the containers that a project no longer
-    /// wants, so only a successor on this host makes up for one. A copy of data is not wanted beside another.
+    /// Whether this instance has crashed and is still wanted although `other` runs. Compose removes
+    /// containers that a project no longer wants, so only a successor on this host replaces one. An
+    /// instance with data is never wanted next to another.
     fn is_wanted_beside(&self, other: &Service) -> bool {
         let own = &self.service;
         let is_successor = other.hostname == own.hostname
@@ -210,12 +219,12 @@ impl LocalInstance {
             && !is_successor
     }
 
-    /// Whether it is announced as existing.
+    /// Whether the instance is announced with a live record rather than a tombstone.
     pub(super) fn is_shown(&self) -> bool {
         self.crash.is_none() || self.is_last
     }
 
-    /// Whether it serves although its status says otherwise.
+    /// Whether the instance keeps serving despite its status, as the last one of its service.
     fn serves_as_last(&self) -> bool {
         self.is_last && self.crash.is_none()
     }
@@ -351,7 +360,7 @@ impl Replica {
         !self.go_members.is_empty() || key.0 != self.hostname
     }
 
-    /// Sets the time of the next refresh of an own instance, if peers need one.
+    /// Sets the time of the next refresh of a local instance, if peers need one.
     pub(super) fn schedule_refresh(&mut self, key: &InstanceKey, at: Instant) {
         let is_needed = self.needs_refresh(key);
         let Some(own) = self.instances.get_mut(key) else {
@@ -435,8 +444,8 @@ impl Replica {
         }
     }
 
-    /// Resumes the drain of an instance that the cluster holds as draining. Called before this agent first announces
-    /// the instance: a check that has passed already would end the drain.
+    /// Resumes the drain of an instance that the cluster lists as draining. Called before this
+    /// agent first announces the instance: a check that has passed already would end the drain.
     pub(super) fn restore_drain(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         if stored
@@ -446,8 +455,8 @@ impl Replica {
         }
     }
 
-    /// Announces again the instances that serve or are shown only as the last ones of their services, after other
-    /// instances may have changed.
+    /// Re-announces the instances that only serve or stay listed as the last of their service,
+    /// after other instances may have changed.
     pub fn review_last(&mut self, now: Now) {
         if self.effects.changes.is_empty() {
             return;
@@ -459,8 +468,8 @@ impl Replica {
         }
     }
 
-    /// Decides whether an instance that is stopping, paused or held back has to serve, or one that has crashed is shown,
-    /// because its service has no other one.
+    /// Decides whether a stopping, paused or held instance must keep serving, or a crashed one
+    /// stays listed, because its service has no other instance.
     fn decide_last(&mut self, key: &InstanceKey, now: Now) {
         let stored = self.state.record(&key.0, &key.1);
         let buried_at = stored.filter(|stored| stored.is_tombstone());
@@ -490,20 +499,19 @@ impl Replica {
         });
     }
 
-    /// Announces an own instance if its record has changed.
+    /// Announces a local instance if its record has changed.
     pub(super) fn announce(&mut self, key: &InstanceKey, now: Now) {
         self.write_record(key, IfUnchanged::Skip, now);
     }
 
-    /// Announces an own instance even if only its stamp is new.
+    /// Announces a local instance with a new timestamp, even if nothing else has changed.
     pub(super) fn refresh(&mut self, key: &InstanceKey, now: Now) {
         self.write_record(key, IfUnchanged::Refresh, now);
     }
 
     fn write_record(&mut self, key: &InstanceKey, if_unchanged: IfUnchanged, now: Now) {
         if !self.joined {
-            // The cluster may have better data: the status, the age, and whether the instance
-            // drains.
+            // Wait for the join: the cluster may know the instance's status, age and drain better.
             return;
         }
         self.decide_last(key, now);
@@ -556,7 +564,8 @@ impl Replica {
         if is_held {
             record.traits.set_held();
         }
-        // This status hides a crash or a drain, which no lack of healthy instances overrides.
+        // Here `Unhealthy` stands for a crash or a drain, so the instance must not become a
+        // fallback even if no healthy instance is left.
         if status == Status::Unhealthy && (own.crash.is_some() || is_drained || is_held) {
             record.traits.clear_fallback();
         }
@@ -576,7 +585,8 @@ impl Replica {
         }
     }
 
-    /// Writes the tombstone of a crashed instance. If it was shown for long, the reservation of its ports is over already.
+    /// Writes the tombstone of a crashed instance. If it stayed listed for long, the reservation of
+    /// its ports has already expired.
     fn end_crashed(&mut self, key: &InstanceKey, crash: CrashedInstance, now: Now) {
         let reserved_until = crash.settled_at.map(|at| at + RESERVED_FOR);
         if reserved_until.is_none_or(|until| now.monotonic < until) {
@@ -588,10 +598,12 @@ impl Replica {
         }
     }
 
-    /// Stamps an own record, applies and broadcasts it. The stamp is the current time, or just above `newer_than`, the
-    /// record held and the tombstones dropped, because peers would ask this host to confirm an older one. Stamps of
-    /// other records do not count: a Go Sidecar that takes over this host stamps its records with the time, and loses
-    /// to each that is ahead of it.
+    /// Timestamps a local record, applies it and broadcasts it.
+    ///
+    /// The timestamp is the current time, or just above `newer_than`, the stored record and any
+    /// dropped tombstones, because peers would ask this host to confirm an older one. Other
+    /// records' timestamps are ignored: a Go Sidecar that takes over this host uses the current
+    /// time, and would lose against any record that is ahead of it.
     pub(super) fn publish(&mut self, record: Service, now: Now, newer_than: Timestamp) {
         let stored = self.state.record(&record.hostname, &record.id);
         let stored = stored.map(|stored| stored.updated);
@@ -602,7 +614,7 @@ impl Replica {
         let updated = now.wall.max(newer_than.next());
         self.last_stamp = self.last_stamp.max(updated);
         let record = Arc::new(Service { updated, ..record });
-        // Compare with the held record before `apply` replaces it.
+        // Compare with the stored record before `apply` replaces it.
         let brief = self.is_brief(&record);
         let is_new = self.apply(record.clone(), Author::Own, now);
         if is_new {
@@ -640,7 +652,7 @@ fn tombstone_of(record: &Service) -> Service {
     }
 }
 
-/// [`REFRESH_EVERY`] less a part of [`REFRESH_SPREAD`] that depends only on the ID.
+/// Returns [`REFRESH_EVERY`] minus a share of [`REFRESH_SPREAD`] that depends only on the ID.
 pub(super) fn refresh_interval(id: &str) -> Duration {
     REFRESH_EVERY - REFRESH_SPREAD.mul_f64(spread(id))
 }

@@ -1,8 +1,10 @@
-//! Ports that the static file has under the host's own name, and whose servers also listen on a loopback address.
+//! Ports that the static file lists under the host's own name, and whose servers also listen on a
+//! loopback address.
 //!
-//! They are announced at the advertised address, with a `Locality` that keeps each host's clients at its own instance. But a host
-//! whose own instance has a loopback address and no `Locality`, as with 0.7.0, may ignore that and share its clients. So while the
-//! service has such an instance, these ports keep their loopback addresses too.
+//! They are announced at the advertised address, with a `Locality` that keeps each host's clients
+//! at its own instance. But a host whose own instance has a loopback address and no `Locality`, as
+//! with 0.7.0, may ignore that and share its clients. So while the service has such an instance,
+//! these ports keep their loopback addresses too.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -11,7 +13,8 @@ use catalog::{Claimants, LocalHost, Now, Service};
 use super::Replica;
 
 impl Replica {
-    /// Takes the [`LocalHost::loopback_ports`].
+    /// Updates the loopback ports from [`LocalHost::loopback_ports`], and re-announces the
+    /// instances if they changed.
     pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Now) {
         if self.loopback_ports != host.loopback_ports {
             self.loopback_ports.clone_from(&host.loopback_ports);
@@ -38,7 +41,8 @@ impl Replica {
         }
     }
 
-    /// Puts the loopback addresses back into an own record, if another host keeps its instance to itself.
+    /// Restores the loopback addresses in a local record if another host announces the same service
+    /// only on loopback.
     pub(super) fn restore_loopback_ports(&self, record: &mut Service) {
         if self.loopback_ports.is_empty() || record.locality.is_none() {
             return;

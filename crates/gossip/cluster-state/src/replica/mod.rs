@@ -1,21 +1,25 @@
-//! Replica of the catalog: the records that this host announces, and the records that it accepts from peers. Pure:
-//! inputs and time go in, broadcasts and changes come out.
+//! Replica of the catalog: the records that this host announces, and the records that it accepts
+//! from peers. Pure: inputs and time go in, broadcasts and changes come out.
 //!
-//! Only the origin of a record writes it. This host is the origin of the instances that its own discovery finds. If a
-//! peer sends a newer, wrong record of such an instance, this host refutes it with a still newer stamp. Records of this
-//! host that discovery does not know are stale records of a previous run once every source has listed; until then "not
-//! seen yet" is not "gone".
+//! Only the origin of a record writes it. This host is the origin of the instances that its own
+//! discovery finds. If a peer sends a newer, wrong record of such an instance, this host refutes it
+//! with a still newer timestamp. Records of this host that discovery does not know are stale
+//! records of a previous run once every source has completed its listing; until then "not seen yet"
+//! is not "gone".
 //!
-//! Between agents, a record is valid as long as its host is a member, and is not repeated. Unchanged records are
-//! refreshed only while a Go Sidecar is in the cluster, and if their host name is not a member's.
+//! Between agents, a record is valid as long as its host is a member, and is not repeated.
+//! Unchanged records are refreshed only while a Go Sidecar is in the cluster, and if their host
+//! name is not a member's.
 //!
-//! An agent identifies itself in its metadata (`"Generation":1`, which Go Sidecar ignores). Its records do not expire,
-//! and are forgotten 3 h after it has gone. The first Go Sidecar that joins gets fresh stamps within 5 s, since it
-//! judges records by their age. The tombstones that Go Sidecars write for a dead host are accepted as records; the host
-//! overrides them with newer stamps when it returns.
+//! An agent identifies itself in its metadata (`"Generation":1`, which Go Sidecar ignores). Its
+//! records do not expire, and are forgotten 3 h after it has gone. The first Go Sidecar that joins
+//! gets fresh timestamps within 5 s, since it validates records by their age. The tombstones that
+//! Go Sidecars write for a dead host are accepted as records; the host overrides them with newer
+//! timestamps when it returns.
 //!
-//! A restart takes no instance out of service: nothing is announced before the join, an unchecked instance keeps the
-//! status and the age that the cluster knows, and its service keeps its ports. `restart_records` has the exception.
+//! A restart takes no instance out of service: nothing is announced before the join, an unchecked
+//! instance keeps the status and the age that the cluster knows, and its service keeps its ports.
+//! `restart_records` has the exception.
 
 mod departed;
 mod go_reloads;
@@ -61,11 +65,11 @@ use crate::{
 };
 use discovery::SourceName;
 
-/// When the first Go Sidecar joins, all records are refreshed within this time: Go Sidecar judges
-/// records by the age of their stamps.
+/// When the first Go Sidecar joins, all records are refreshed within this time, because Go Sidecar
+/// rejects records with old timestamps.
 const GO_REFRESH_WITHIN: Duration = Duration::from_secs(5);
 
-/// Maximum changes of one exchange to gossip. If there are more, none is gossiped.
+/// Maximum number of changes from one exchange that are gossiped on. If there are more, none is.
 const RELAYED_CHANGES_MAX: usize = 64;
 
 /// A record to broadcast to all members.
@@ -73,7 +77,7 @@ const RELAYED_CHANGES_MAX: usize = 64;
 pub struct RecordBroadcast {
     /// The whole record.
     pub record: Arc<Service>,
-    /// Only the status and the stamp are new, and all receivers understand a status update.
+    /// Only the status and the timestamp are new, and all receivers understand a status update.
     pub brief: bool,
     /// The message that brought the record, if it was accepted unchanged: it is relayed as
     /// received.
@@ -97,9 +101,9 @@ pub struct Effects {
     pub changes: Vec<Change>,
     /// Rejected records, with the reason.
     pub rejected: Vec<(Arc<Service>, Rejected)>,
-    /// Records under this host's name that another live program announces.
+    /// Records under this host's name that another live agent announces.
     pub foreign: Vec<Arc<Service>>,
-    /// Instances with a drain that has timed out.
+    /// IDs of the instances whose drain has timed out.
     pub returned: Vec<String>,
 }
 
@@ -116,7 +120,7 @@ pub struct Replica {
     local_claims: LocalClaims,
     /// See [`catalog::LocalHost::loopback_ports`].
     loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Own instances whose records do not show the current states of their claims yet.
+    /// Local instances whose records do not yet show the current states of their claims.
     outdated: BTreeSet<InstanceKey>,
     /// Members that never let their claims wait: Go Sidecars and older agents.
     never_waiting: BTreeSet<String>,
@@ -125,19 +129,20 @@ pub struct Replica {
     /// ones: see [`Replica::previous_run_until`].
     sole_owner_since: Timestamp,
     name_conflict: Option<NameConflict>,
-    /// Start of this agent as its metadata tells it, if that has room.
+    /// This agent's start time as announced in its metadata, if the metadata had space for it.
     start: Option<Start>,
     uptime: Option<Uptime>,
-    /// Newest stamp issued or received for an own record since this host's time last went back.
+    /// Newest timestamp issued or received for an own record since this host's time last went back.
     last_stamp: Timestamp,
-    /// Newest stamp issued before this host's time ever went back. A record that is not newer may
-    /// be an echo of this host's own, regardless of the records announced since.
+    /// Newest timestamp issued before this host's time ever went back. A record that is not newer
+    /// may be an echo of one of this host's own, regardless of the records announced since.
     echo_stamp_max: Timestamp,
-    /// Offset from this host's time to the time that judges stamps of peers.
+    /// Offset from this host's time to the cluster's time, against which peers' timestamps are
+    /// validated.
     judged_by: ClockOffset,
-    /// Sources that have not listed completely yet.
+    /// Discovery sources that have not completed their first listing.
     awaited: BTreeSet<SourceName>,
-    /// Members that need refreshes.
+    /// Go Sidecar members, which need records to be refreshed periodically.
     go_members: BTreeSet<String>,
     go_reloads: GoReloads,
     /// Whether the first join was tried: peers have then sent the last known records of this host.
@@ -146,13 +151,13 @@ pub struct Replica {
     has_previous_run: bool,
     /// Whether peers that this agent has not met yet may still route to the instances of the previous one.
     awaits_peers: bool,
-    /// Effects of the current input. The caller takes them after each.
+    /// Effects of the current input. The caller takes them after each input.
     pub(crate) effects: Effects,
 }
 
 impl Replica {
-    /// Creates an empty replica. `awaited` are the sources that must list before the view of this
-    /// host is complete.
+    /// Creates an empty replica. `awaited` are the discovery sources that must complete a listing
+    /// before the view of this host is complete.
     pub fn new(
         hostname: &str,
         cluster_name: &str,
@@ -225,7 +230,7 @@ impl Replica {
         self.state.snapshot()
     }
 
-    /// The record held for an instance, as its origin wrote it.
+    /// The stored record of an instance, as its origin wrote it.
     pub fn record(&self, hostname: &str, id: &str) -> Option<&Arc<Service>> {
         self.state.record(hostname, id)
     }
@@ -258,7 +263,7 @@ impl Replica {
         }
     }
 
-    /// Steps of the start that are pending before the view of this host is complete.
+    /// Startup steps that are still pending before this host's view is complete.
     pub fn awaited(&self) -> Vec<&'static str> {
         let sources = self.awaited.iter().map(|source| match source {
             SourceName::Docker => "docker listing",
@@ -316,8 +321,8 @@ impl Replica {
         }
     }
 
-    /// Merges the records of an exchange with the host `from`, or with a peer that does not send its name. Returns this
-    /// host's newer versions of them, as held.
+    /// Merges the records of an exchange with the host `from`, or with a peer that does not send
+    /// its name. Returns this host's newer versions of them.
     ///
     /// The sender knows these records already. A few changes are gossiped at once, in case they are
     /// new to other members. Many changes mean that this host has missed them and the other members
@@ -349,8 +354,8 @@ impl Replica {
         better
     }
 
-    /// Merges the records that this host has fetched. If they are the whole catalog, all others have ended: their tombstones may
-    /// be forgotten by now.
+    /// Merges the records that this host has fetched as a follower. If they are the whole catalog,
+    /// all other remote records are dropped, since their tombstones may have expired by now.
     pub(crate) fn followed(&mut self, records: Vec<Service>, is_whole: bool, now: Now) {
         let listed: BTreeSet<InstanceKey> = records.iter().map(key_of).collect();
         for record in records {
@@ -410,7 +415,7 @@ impl Replica {
         self.effects.changes.extend(changes);
     }
 
-    /// Sets the place of a member.
+    /// Sets a member's zone and region.
     pub fn set_locality(&mut self, name: &str, locality: Option<Locality>) {
         self.state.set_locality(name, locality);
     }
@@ -466,7 +471,8 @@ impl Replica {
         self.state.overloaded()
     }
 
-    /// Sets the offset from this host's time to the time that judges stamps of peers.
+    /// Sets the offset from this host's time to the cluster's time, against which peers' timestamps
+    /// are validated.
     pub fn judge_by(&mut self, exact: ClockOffset) {
         self.judged_by = exact;
     }
@@ -476,13 +482,14 @@ impl Replica {
         Now { wall, ..now }
     }
 
-    /// Handles a correction of the cluster's time. `moved` is the difference, if it is large. Returns whether readers see
-    /// a change.
+    /// Handles a correction of the cluster's time. `moved` is the difference, if it is large.
+    /// Returns whether readers see a change.
     ///
-    /// Records stamped beyond the new time could not be overridden, and hosts with the right time
-    /// have rejected them, so they are dropped. This host announces its own records again, with
-    /// stamps that peers accept, even if these are lower than before. After a small correction, and
-    /// for tombstones in any case, it announces only the records that would be lost.
+    /// Records timestamped beyond the new time could not be overridden, and hosts with the right
+    /// time have rejected them, so they are dropped. This host announces its own records again,
+    /// with timestamps that peers accept, even if these are lower than before. After a small
+    /// correction, and for tombstones in any case, it announces only the records that would be
+    /// lost.
     pub fn time_moved(&mut self, moved: Option<ClockOffset>, now: Now) -> bool {
         let limit = self.judged(now).wall.plus(FUTURE_STAMP_MAX);
         let lost = |stored: &&Arc<Service>| stored.updated > limit;
@@ -554,11 +561,12 @@ impl Replica {
 
     /// Applies the record of another host, and relays it if it is new.
     fn merge(&mut self, author: Author, record: Arc<Service>, now: Now) {
-        // Compare with the held record before `apply` replaces it.
+        // Compare with the stored record before `apply` replaces it.
         let brief = self.is_brief(&record);
         let is_new = self.apply(record.clone(), author, self.judged(now));
         if is_new {
-            // The held record may differ from the received one: `Draining` persists. A tombstone may be dropped already.
+            // The stored record may differ from the received one: `Draining` persists. A tombstone
+            // may be dropped already.
             let stored = self.state.record(&record.hostname, &record.id).cloned();
             self.effects.broadcasts.push(RecordBroadcast {
                 record: stored.unwrap_or(record),
@@ -583,7 +591,7 @@ impl Replica {
         }
     }
 
-    /// The record held for an instance, unless it is a tombstone.
+    /// The stored record of an instance, unless it is a tombstone.
     fn live_record(&self, key: &InstanceKey) -> Option<&Arc<Service>> {
         let stored = self.state.record(&key.0, &key.1);
         stored.filter(|stored| !stored.is_tombstone())

@@ -19,19 +19,21 @@ use catalog::{
 
 use super::{InstanceKey, Replica, key_of};
 
-/// The other host counts as alive for this time after its last sign of life. Each of its own
-/// exchanges is one: every 20 s, in a cluster of a thousand every 2 min.
+/// The other host counts as alive for this long after its last sign of life. Each of its state
+/// exchanges is such a sign: every 20 s, or every 2 min in a cluster of a thousand.
 const CONFLICT_TIMEOUT: Duration = Duration::from_secs(300);
 /// Gossip needs 2 s to find out whether another host of this name exists.
 const CONFLICT_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum difference of correct clocks.
 const CLOCK_SKEW_MAX: Duration = Duration::from_secs(5);
-/// Maximum refutations of live records that another host sends for an instance of this host ...
+/// Maximum number of times per [`REFUTATIONS_WINDOW`] that this host refutes another host's live
+/// record of a local instance.
 const REFUTATIONS_MAX: u8 = 3;
-/// ... within this time. A host that still repeats its record has a reason.
+/// The window for [`REFUTATIONS_MAX`]. A host that keeps repeating its record is assumed to have a
+/// reason.
 const REFUTATIONS_WINDOW: Duration = Duration::from_secs(60);
 
-/// Another live host of this name.
+/// A conflict with another live host that uses this host's name.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct NameConflict {
     /// The host counts as alive until then.
@@ -46,7 +48,7 @@ enum Evidence {
     Records,
     /// An address that gossip is still checking.
     Examined,
-    /// An address that has answered gossip.
+    /// An address that has responded to gossip's check.
     Reported,
 }
 
@@ -111,20 +113,22 @@ impl Replica {
         }
     }
 
-    /// Whether an instance unknown to discovery does not exist.
+    /// Whether the join and all discovery listings are complete, so that an instance unknown to
+    /// discovery does not exist.
     pub(super) fn settled(&self) -> bool {
         self.joined && self.awaited.is_empty()
     }
 
-    /// Newest possible stamp of a record from a previous run. Its clock may have been ahead, or may have been set back
-    /// since, within the limit that peers accept.
+    /// Newest possible timestamp of a record from a previous run. That run's clock may have been
+    /// ahead, or may have been set back since, within the limit that peers accept.
     fn previous_run_until(&self) -> Timestamp {
         let since = self.judged_by.translate(self.sole_owner_since);
         since.plus(FUTURE_STAMP_MAX)
     }
 
-    /// Whether a live record that is newer than a tombstone is a late one of a previous run. Another live host would
-    /// answer a tombstone with the current time, or with the next stamp after the tombstone's.
+    /// Whether a live record that is newer than a tombstone is a delayed record from a previous
+    /// run. Another live host would respond to a tombstone with the current time, or with the next
+    /// timestamp after the tombstone's.
     fn is_late(&self, record: &Service, now: Now) -> bool {
         let since = self.judged_by.translate(self.sole_owner_since);
         let answered_until = self.judged(now).wall.plus(CLOCK_SKEW_MAX);
@@ -133,11 +137,12 @@ impl Replica {
                 && record.updated <= self.min_stamp_after_previous_run(now))
     }
 
-    /// Lower limit for the stamp of a tombstone that answers a late record with a stamp in the future. Then no other
-    /// record of the previous run is newer, and the stamp identifies an answer to the tombstone.
+    /// Minimum timestamp for a tombstone that overrides a delayed record dated in the future. No
+    /// other record of the previous run is then newer, and a response to the tombstone is
+    /// recognisable by its timestamp.
     ///
-    /// Other tombstones have no such lead. It would hide the instance for as long after a return to Go Sidecar, which
-    /// stamps its records with the time.
+    /// Other tombstones are not dated ahead like this. That would hide the instance for as long
+    /// after a rollback to Go Sidecar, which timestamps its records with the current time.
     fn min_stamp_after_previous_run(&self, now: Now) -> Timestamp {
         let above = self.previous_run_until().minus(FUTURE_STAMP_MAX / 2);
         above.min(self.plausible_stamp_max(now))
@@ -191,8 +196,8 @@ impl Replica {
             && self.name_conflict.is_none()
             && self.drains.step(key, now)
         {
-            // A Go Sidecar has missed the return from the drain, and has changed the last announcement to `Draining`.
-            // It accepts newer stamps.
+            // A Go Sidecar has missed the undrain, and has changed the last announcement to
+            // `Draining`. It accepts newer timestamps.
             let restamped = Service {
                 updated: record.updated,
                 ..Service::clone(&stored)
@@ -259,14 +264,14 @@ impl Replica {
         false
     }
 
-    /// Stamp above all echoes of this host's records, within the limit that peers accept. Then
-    /// later echoes, and answers to a record with this stamp, are not mistaken for records of
+    /// Timestamp above all echoes of this host's records, within the limit that peers accept. Then
+    /// later echoes, and responses to a record with this timestamp, are not mistaken for records of
     /// another host.
     fn min_stamp_after_reset(&self, now: Now) -> Timestamp {
         self.echo_stamp_max.min(self.plausible_stamp_max(now))
     }
 
-    /// Stamp ahead of the current time that peers still accept.
+    /// Timestamp ahead of the current time that peers still accept.
     fn plausible_stamp_max(&self, now: Now) -> Timestamp {
         self.judged(now).wall.plus(FUTURE_STAMP_MAX / 2)
     }
@@ -282,7 +287,8 @@ impl Replica {
         if stored.is_some_and(|stored| !record.supersedes(stored)) {
             return;
         }
-        // A tombstone written by this host would still be held, unless it has expired or was dropped.
+        // A tombstone written by this host would still be stored, unless it has expired or was
+        // dropped.
         let forgotten = stored.is_none()
             && (record.updated < now.wall.minus(TOMBSTONE_LIFESPAN)
                 || self.snapshot().dropped_until(&self.hostname) >= Some(record.updated));

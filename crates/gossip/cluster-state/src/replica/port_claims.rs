@@ -8,12 +8,12 @@ use routes::{CheckResult, Contender, LocalClaimState, LocalClaims, Program};
 
 use super::{InstanceKey, LocalInstance, Replica, key_of};
 
-/// Maximum rounds of one review. An announcement can concern another claim of this host: one gives way, the next one takes
-/// the port, and a third one notes the new holder.
+/// Maximum number of rounds in one review. An announcement can affect another local claim: one
+/// gives way, the next takes the port, and a third records the new holder.
 const ROUNDS_MAX: usize = 8;
 
 impl Replica {
-    /// Starts with the local states that the previous agent has stored.
+    /// Starts with the claim states that the previous agent stored.
     #[must_use]
     pub fn with_local_claims(
         self,
@@ -25,17 +25,17 @@ impl Replica {
         }
     }
 
-    /// Returns the local states to store for the next agent that have changed since the last call.
+    /// Returns the claim states that have changed since the last call, to store for the next agent.
     pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
         self.local_claims.take_changed()
     }
 
-    /// Sets the facts about this host.
+    /// Passes this host's local state to the claim decisions.
     pub fn set_host(&mut self, host: &LocalHost) {
         self.local_claims.set_host(host);
     }
 
-    /// Sets whether a member is a program that never lets its claims wait.
+    /// Sets whether a member runs software whose port claims never wait.
     pub fn set_never_waits(&mut self, name: &str, never_waits: bool) {
         if never_waits {
             self.never_waiting.insert(name.to_owned());
@@ -44,7 +44,8 @@ impl Replica {
         }
     }
 
-    /// Decides again the claims that the changes of the current input or the time concern, and announces their new states.
+    /// Re-evaluates the claims affected by the current input's changes or by a timeout, and
+    /// announces their new states.
     pub fn review_claims(&mut self, now: Now) {
         let mut observed = 0;
         for _ in 0..ROUNDS_MAX {
@@ -110,12 +111,14 @@ impl Replica {
             let (service, protocol, port) = (claim.service.clone(), claim.protocol, claim.port);
             records.extend(self.state.claimants(Claimants::OfService(service)));
             records.extend(self.state.claimants(Claimants::Holding(protocol, port)));
-            // Waiting rivals count only by their existence. The record of a contender may look like one, under its former name.
+            // For waiting conflicting claims, only their existence matters. A local contender's
+            // record under its former name may look like one.
             let waiting = self.state.claimants(Claimants::Waiting(protocol, port));
             let rivals = waiting.filter(|record| self.local_claims.is_rival(record, claim));
             records.extend(rivals.take(own.len() + 1));
         }
-        // A holder has no precedence if it has only been faster in a common start, or if it would not have waited itself.
+        // A holder has no precedence if it was merely faster in a simultaneous start, or if it
+        // would not have waited itself.
         let has_other_hosts = records
             .iter()
             .any(|record| record.hostname != self.hostname);
@@ -132,12 +135,13 @@ impl Replica {
         }
     }
 
-    /// Returns an own record with the current claim states of its ports.
+    /// Returns a local record with the current claim states of its ports.
     pub(super) fn with_claim_states(&self, record: Service) -> Service {
         self.with_claim_states_by(record, |local_state| Some(local_state.claim_state()))
     }
 
-    /// Returns an own tombstone with claim states that tell other hosts whether to reserve its ports.
+    /// Returns a local tombstone with claim states that tell other hosts whether to reserve its
+    /// ports.
     pub(super) fn with_final_claim_states(&self, tombstone: Service) -> Service {
         self.with_claim_states_by(tombstone, |local_state| {
             (local_state == LocalClaimState::Untried).then_some(ClaimState::Waiting)

@@ -1,13 +1,15 @@
 //! Records with assigned ports from before the start of an agent.
 //!
-//! After a restart of the engine, such a port may belong to another container. The new agent corrects its records only once
-//! it is a member and has a listing, so two rules cover the time before:
+//! After a restart of the Docker daemon, such a port may belong to another container. The new agent
+//! corrects its records only once it is a member and has a listing, so two rules cover the time
+//! before:
 //!
-//! - The agent tells its start in its metadata, which arrives together with its return. Hosts that had it as dead do not
-//!   route to older records, and the agent writes a newer record of each instance that it finds. Records of a host that was
-//!   only cut off are newer than its start, and count at once.
-//! - The agent announces records from before the boot of its host as unknown. That also reaches the hosts that did not see
-//!   it dead, and older agents.
+//! - The agent announces its start time in its metadata, which arrives together with its return.
+//!   Hosts that listed it as dead do not route to older records, and the agent writes a newer
+//!   record of each instance that it finds. Records of a host that was only cut off are newer than
+//!   its start, and count at once.
+//! - The agent announces records from before the boot of its host as unknown. That also reaches the
+//!   hosts that did not see it dead, and older agents.
 
 use std::time::{Duration, Instant};
 
@@ -15,14 +17,15 @@ use catalog::{Now, Service, Status, Timestamp};
 
 use super::{Replica, key_of};
 
-/// A start further in the future comes from a wrong clock, and tells nothing about the age of a record.
+/// A start time further in the future than this comes from a wrong clock, and says nothing about a
+/// record's age.
 const START_AHEAD_MAX: Duration = Duration::from_secs(5);
 
-/// Start of this agent.
+/// This agent's start time.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Start {
     pub(super) time: Timestamp,
-    /// Moment at which the cluster's time reaches it, if this host's clock was ahead.
+    /// When the cluster's time reaches the start time, if this host's clock was ahead.
     pub(super) due: Option<Instant>,
 }
 
@@ -33,7 +36,8 @@ impl Start {
     }
 }
 
-/// Time for which this host had run at some moment. Unlike the time of its boot, that needs no correct clock.
+/// This host's uptime at a given instant. Unlike the boot time, it does not depend on a correct
+/// clock.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Uptime {
     length: Duration,
@@ -70,7 +74,8 @@ impl Replica {
         }
     }
 
-    /// Handles the start that an agent tells as it joins or returns. Has to precede [`Replica::member_up`].
+    /// Handles the start time that an agent announces as it joins or returns. Must be called before
+    /// [`Replica::member_up`].
     pub fn member_started(&mut self, name: &str, started: Timestamp, now: Now) {
         if name == self.hostname {
             self.start = Some(Start::new(started, now));
@@ -80,13 +85,15 @@ impl Replica {
         }
     }
 
-    /// Whether peers may take an own record for one of the previous agent, and a new stamp would end that.
+    /// Whether peers may mistake a local record for one of the previous agent, and a new timestamp
+    /// would fix that.
     pub(super) fn precedes_start(&self, record: &Service, now: Now) -> bool {
         let is_later = |start: Start| record.updated < start.time && start.time <= now.wall;
         self.start.is_some_and(is_later) && record.has_assigned_port()
     }
 
-    /// Renews the own records when the cluster's time reaches a start that was in the future. From then on, peers believe it.
+    /// Re-announces the local records when the cluster's time reaches a start time that was in the
+    /// future. From then on, peers trust that start time.
     pub(super) fn reach_start(&mut self, now: Now) {
         let Some(start) = self.start else {
             return;
@@ -137,7 +144,7 @@ mod tests {
     #[test]
     fn instances_of_a_dead_host_return_when_its_new_agent_repeats_them() {
         let mut replica = with_dead_peer();
-        // A record may overtake the news of the return.
+        // A record may arrive before the notification that its host has returned.
         replica.remote(service("peer", "2", 301, Alive), now(301));
         replica.effects.changes.clear();
         meet(&mut replica, 300, 301);
@@ -197,7 +204,7 @@ mod tests {
 
     #[test]
     fn agent_announces_assigned_ports_from_before_the_boot_as_unknown() {
-        // The host has booted at second 200 or 100, and the engine does not answer.
+        // The host has booted at second 200 or 100, and the Docker daemon does not respond.
         for (uptime, expected) in [(100, Unknown), (200, Alive)] {
             let replica = Replica::new("me", "c", [SourceName::Docker], now(300));
             let mut replica = replica.with_uptime(Duration::from_secs(uptime), now(300));

@@ -6,7 +6,7 @@ use crate::drains::DrainOrder;
 use crate::test_cluster::{checked, now, service};
 use health::LocalUpdate;
 
-/// A replica whose inputs return their effects.
+/// A replica wrapper whose input methods return their effects.
 pub(super) struct Observed(pub(super) Replica);
 
 impl Deref for Observed {
@@ -170,7 +170,7 @@ fn restart_keeps_the_creation_time() {
         record.map(|service| service.created)
     };
     let mut replica = Observed::new("me", "c", [SourceName::Static], now(100));
-    // One was checked before the join, one was not, and one was removed and has returned.
+    // One instance was checked before the join, one was not, and one was removed and has returned.
     replica.local(update("checked", true), now(100));
     replica.local(update("found", false), now(100));
     replica.local(update("returned", false), now(100));
@@ -188,7 +188,7 @@ fn restart_keeps_the_creation_time() {
         assert_eq!(created(&replica, id), Some(now(50).wall), "{id}");
     }
     assert_eq!(created(&replica, "returned"), Some(now(100).wall));
-    // The source of this one lists it after the join.
+    // This instance's source lists it only after the join.
     replica.remote(record_of("late", 50, 90, Alive), now(103));
     let effects = replica.local(update("late", false), now(103));
     assert!(effects.broadcasts.is_empty());
@@ -274,7 +274,8 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     replica.remote(service("me", "old", 1400, Alive), now(1001));
     let effects = replica.local(LocalUpdate::Listed(SourceName::Docker), now(1002));
     buried(&effects, 1400);
-    // A newer record of the previous run is not mistaken for an answer.
+    // A newer record of the previous run is not mistaken for another host's response to the
+    // tombstone.
     let effects = replica.remote(service("me", "third", 900, Alive), now(1003));
     buried(&effects, 900);
     let effects = replica.remote(service("me", "third", 1200, Alive), now(1003));
@@ -299,7 +300,7 @@ fn stale_records_with_stamps_in_the_future_get_tombstones() {
     buried(&effects, 600);
 }
 
-/// A Go Sidecar that takes over this host stamps its records with the time, and loses to newer
+/// A Go Sidecar that takes over this host timestamps its records with the time, and loses to newer
 /// ones.
 #[test]
 fn stamps_are_not_ahead_of_the_clock_after_a_takeover() {
@@ -351,7 +352,7 @@ fn wrong_records_of_own_instances_are_refuted() {
     let effects = replica.remote(wrong.clone(), now(110));
     let refutation = &effects.broadcasts[0];
     assert_eq!(refutation.status, Alive);
-    // It beats a stamp from a clock that runs ahead.
+    // The refutation beats a timestamp from a clock that runs ahead.
     assert!(refutation.updated > wrong.updated);
     assert_eq!(status_of(&replica, "me", "1"), Some(Alive));
     // The same wrong record is now older than the refutation.
@@ -709,7 +710,7 @@ fn undrain_steps_are_repeated_if_a_go_sidecar_misses_one() {
     let effects = replica.tick(now(104));
     let echo = go.receive(&effects.broadcasts[0]);
     assert_eq!(echo.status, Draining);
-    // It relays the record with this host's stamp.
+    // The Go peer relays the record with this host's timestamp.
     let effects = replica.remote(echo.clone(), now(104));
     assert_eq!(effects.broadcasts[0].status, Unknown);
     assert!(effects.foreign.is_empty());
@@ -764,7 +765,7 @@ fn last_instance_of_a_service_serves_while_it_can() {
         replica.remote_and_review(other, at);
         assert_eq!(me(&replica), own, "{at}");
     }
-    // An operator's drain has no exception.
+    // An operator's drain applies even to the last instance.
     replica.check("3", Alive, 106);
     replica.drain("3", None, now(107));
     assert_eq!(status_of(&replica, "me", "3"), Some(Draining));

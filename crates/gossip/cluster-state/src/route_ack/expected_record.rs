@@ -8,21 +8,21 @@ use crate::drains::InstanceKey;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Expected {
     pub(crate) key: InstanceKey,
-    /// Version of the record, or an older one.
+    /// The minimum version (timestamp) that the record must have.
     pub(crate) stamp: Timestamp,
     /// Whether the instance has to be routed; `None` if only the version counts.
     pub(crate) is_routed: Option<bool>,
 }
 
-/// A record of this host's catalog.
+/// The state of a record in this host's catalog and routes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct StoredRecord {
     pub(crate) stamp: Timestamp,
-    /// Whether it receives traffic.
+    /// Whether the instance receives traffic.
     pub(crate) is_alive: bool,
-    /// Whether a route leaves it out.
+    /// Whether a route excludes the instance.
     pub(crate) is_left_out: bool,
-    /// Whether the data plane serves its ports.
+    /// Whether the data plane serves the instance's ports.
     pub(crate) has_ports: bool,
 }
 

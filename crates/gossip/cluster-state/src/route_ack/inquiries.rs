@@ -1,4 +1,4 @@
-//! The open requests for confirmations: those of this host, and those of its peers. Pure.
+//! Tracks open route confirmation requests, both this host's and its peers'. Pure.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -11,29 +11,30 @@ use sys::backoff::Backoff;
 use super::{Applied, Confirmation, Expected, RoutedState, StoredRecord, Subject};
 use crate::drains::InstanceKey;
 
-/// Pauses before a request is repeated.
+/// Backoff before a request is repeated.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(4));
-/// Maximum requests sent at once, and the time until the next ones: all answers return to this
-/// host.
+/// Maximum number of requests per burst, and the time between bursts. Limited because all responses
+/// return to this host.
 const BURST_REQUESTS_MAX: usize = 64;
 const BURST_INTERVAL: Duration = Duration::from_millis(50);
-/// Maximum concurrent inquiries. Further ones end at once without a confirmation.
+/// Maximum number of concurrent confirmation queries. Further ones finish immediately, unconfirmed.
 const INQUIRIES_MAX: usize = 64;
 /// Maximum unanswered requests of peers; beyond that the oldest is dropped.
 const PENDING_ACKS_MAX: usize = 1024;
 /// Lifetime of an unanswered request. A peer that still waits repeats it.
 const PENDING_ACK_LIFESPAN: Duration = Duration::from_secs(10);
 
-/// The other members that an inquiry concerns. By default there are none.
+/// The other members involved in a confirmation query. By default there are none.
 #[derive(Debug, Default)]
 pub(crate) struct Peers {
     to_ask: Vec<String>,
-    /// Those that do not know the request.
+    /// Members that do not support the request.
     not_asked: Vec<String>,
 }
 
 impl Peers {
-    /// Takes all other members. `supports` tells whether an agent supports requests for routing.
+    /// Collects all other members. `supports` tells whether an agent supports routing
+    /// confirmations.
     pub(crate) fn all(
         snapshot: &Snapshot,
         subject: &Subject,
@@ -56,7 +57,7 @@ impl Peers {
     }
 }
 
-/// A question of this host to all agents.
+/// This host's query asking all agents to confirm a routing change.
 #[derive(Debug)]
 struct Inquiry {
     subject: Subject,
@@ -64,7 +65,7 @@ struct Inquiry {
     until: Instant,
     /// Set once the subject is final; then the requests start.
     is_asked: bool,
-    /// Agents without an answer: time of the next request, and the pauses after it.
+    /// Agents that have not responded, each with the time of the next request and its backoff.
     unanswered: BTreeMap<String, (Instant, Backoff)>,
     /// The result so far.
     applied: Applied,
@@ -89,28 +90,28 @@ pub(crate) enum AckOutput {
     Request {
         /// Name of the host.
         to: String,
-        /// ID of the inquiry.
+        /// ID of the confirmation query.
         number: u64,
-        /// Subject of the inquiry.
+        /// What the host has to confirm.
         subject: Subject,
     },
     /// Confirm a peer's request.
     Confirm {
         /// Name of the peer.
         to: String,
-        /// ID of its inquiry.
+        /// ID of the peer's confirmation query.
         number: u64,
     },
-    /// Report the result of an inquiry.
+    /// Report the result of a confirmation query.
     Done {
-        /// ID of the inquiry.
+        /// ID of the confirmation query.
         number: u64,
         /// The result.
         applied: Applied,
     },
 }
 
-/// All inquiries of this host, and the requests of peers.
+/// All of this host's confirmation queries, and the pending requests from peers.
 #[derive(Debug, Default)]
 pub(crate) struct RouteAcks {
     inquiries: BTreeMap<u64, Inquiry>,
@@ -120,7 +121,7 @@ pub(crate) struct RouteAcks {
 }
 
 impl RouteAcks {
-    /// Starts an inquiry of this host, which is `us`, and of these peers.
+    /// Starts a confirmation query that covers this host (`us`) and `peers`.
     pub(crate) fn inquire(
         &mut self,
         number: u64,
@@ -151,7 +152,7 @@ impl RouteAcks {
         self.inquiries.insert(number, inquiry);
     }
 
-    /// Ends an inquiry whose result nobody awaits any more.
+    /// Cancels a confirmation query whose result is no longer needed.
     pub(crate) fn cancel(&mut self, number: u64) {
         self.inquiries.remove(&number);
         self.pending_acks.retain(|pending| pending.number != number);
@@ -195,7 +196,7 @@ impl RouteAcks {
         }
     }
 
-    /// Reports the routes that the data plane has applied.
+    /// Records the routes that the data plane has applied.
     pub(crate) fn routed(&mut self, routed: RoutedState) {
         self.routed = routed;
     }
@@ -298,7 +299,7 @@ impl RouteAcks {
         }
     }
 
-    /// Ends inquiries that have all answers or have timed out.
+    /// Finishes the queries that have all responses or have timed out.
     fn conclude(&mut self, us: &str, now: Instant, outputs: &mut Vec<AckOutput>) {
         let over = self.inquiries.extract_if(.., |_, inquiry| {
             inquiry.unanswered.is_empty() || inquiry.until <= now

@@ -1,5 +1,5 @@
-//! Acknowledgement by all agents that their data planes follow a record. Each agent acknowledges once its data plane has
-//! applied routes that include the record. Pure.
+//! Acknowledgement by all agents that their data planes follow a record. Each agent acknowledges
+//! once its data plane has applied routes that include the record. Pure.
 //!
 //! ```text
 //! A → B  confirm          a number, and a record of A        (by stream; repeated until B answers)
@@ -7,14 +7,16 @@
 //! B → A  confirmed        the number
 //! ```
 //!
-//! The first request is for drains: it asks for this version of the record or a newer one. The second is for waits: it
-//! asks for the outcome, so that it also covers instances that B considers gone because their host is dead.
+//! The first request is for drains: it asks for this version of the record or a newer one. The
+//! second is for waits: it asks for the outcome, so that it also covers instances that B considers
+//! gone because their host is dead.
 //!
-//! The requests carry the records, so that they also work if gossip has not delivered them yet. Only agents are asked: Go
-//! Sidecars take every such message for a record, and older agents drop unknown messages. Members that leave or die
-//! meanwhile are not awaited.
+//! The requests carry the records, so that they also work if gossip has not delivered them yet.
+//! Only agents are asked: Go Sidecars would mistake every such message for a record, and older
+//! agents drop unknown messages. Members that leave or die meanwhile are not waited for.
 //!
-//! Confirmations travel by gossip and not by the API, since the API of a host may listen on loopback alone.
+//! Confirmations travel by gossip and not by the API, since the API of a host may listen on
+//! loopback alone.
 
 mod expected_record;
 mod inquiries;
@@ -30,12 +32,12 @@ pub(crate) use self::{
 };
 use crate::drains::InstanceKey;
 
-/// Result of an inquiry, with the names of hosts, sorted.
+/// Result of a route confirmation query: which hosts have applied the change, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Applied {
     /// Hosts that have confirmed.
     pub confirmed: Vec<Confirmation>,
-    /// Hosts that have not answered in time.
+    /// Hosts that did not respond in time.
     pub unconfirmed: Vec<String>,
     /// Members that cannot be asked: they are not agents, or of a version without the request.
     pub not_asked: Vec<String>,
@@ -53,11 +55,11 @@ impl Applied {
 pub struct Confirmation {
     /// Name of the host.
     pub host: String,
-    /// Time from the start of the inquiry to the answer.
+    /// Time from the start of the query to the host's response.
     pub after: Duration,
 }
 
-/// Subject of an inquiry.
+/// What a confirmation query asks hosts to confirm.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Subject {
     /// The newest record of an instance of this host, by its ID, once the record has its final status.
@@ -103,7 +105,7 @@ impl Routing {
 pub struct RoutedState {
     /// Newest version of the catalog that the routes include.
     pub version: u64,
-    /// ServicePorts that the data plane cannot serve, such as those of other programs.
+    /// ServicePorts that the data plane cannot serve, such as those used by other processes.
     pub unserved: Arc<BTreeSet<PortKey>>,
     /// Instances that are left out of a route, by the routes themselves or by the data plane.
     pub left_out: Arc<BTreeSet<InstanceKey>>,
@@ -116,7 +118,8 @@ impl RoutedState {
         self.left_out.contains(&key)
     }
 
-    /// Whether the data plane serves all ServicePorts of an instance. Only then it decides which instances get requests.
+    /// Whether the data plane serves all ServicePorts of an instance. Only then does it decide
+    /// which instances get requests.
     pub(super) fn serves_ports(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
         ports.all(|port| {

@@ -11,8 +11,8 @@ use crate::{
     sync::anti_entropy,
 };
 
-/// After a pause of this length, all records of other hosts are dropped: peers keep tombstones for
-/// 3 h, and a part of that may have passed before the pause.
+/// After the process or machine was paused for this long, all records of other hosts are dropped:
+/// peers keep tombstones for 3 h, and part of that may have passed before the pause.
 pub const SLEEP_MAX: Duration = Duration::from_secs(3600);
 
 impl Core {
@@ -22,7 +22,7 @@ impl Core {
         self.clock.suspended(total);
     }
 
-    /// Returns the cluster's time for the readings `local` of this host's clocks, after applying the
+    /// Returns the cluster's time for the readings `own` of this host's clocks, after applying the
     /// consequences of a correction.
     pub(super) fn time(&mut self, own: Now) -> Now {
         self.own_clock = own.wall;

@@ -17,7 +17,8 @@ impl Core {
         self.replica.clear_departed();
     }
 
-    /// Asks a member that has returned for its records at once, if they may list a former primary as healthy.
+    /// Immediately requests a returning member's records, if the stored ones may still list a
+    /// former primary as healthy.
     pub(super) fn verify_primaries(&mut self, name: &str, now: Now) {
         let host = self.snapshot().hosts.get(name);
         let has_primary = host.is_some_and(|host| host.live().any(|record| record.traits.closes()));

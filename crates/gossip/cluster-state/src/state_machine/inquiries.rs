@@ -1,4 +1,5 @@
-//! Inquiries: asking all agents to confirm that their routes show a change, and answering theirs.
+//! Route confirmation queries: asks all agents to confirm that their routes reflect a change, and
+//! responds to their queries.
 
 use std::time::Duration;
 
@@ -12,11 +13,12 @@ use crate::{
 };
 
 impl Core {
-    /// Starts to ask all agents for confirmations. The result is an [`Action::Applied`] with the returned number, after
-    /// `within` at the latest.
+    /// Starts asking all agents for confirmations. The result is an [`Action::Applied`] with the
+    /// returned number, after `within` at the latest.
     ///
-    /// No confirmation reaches a host that `is_detached`, so it asks only itself. The exception is a wait for its own instances,
-    /// also after an undrain, which has to fail: a deploy would go on to stop those that the cluster uses.
+    /// No confirmation reaches a detached host, so it asks only itself. The exception is a wait for
+    /// its own instances to be routed, including after an undrain. That wait must fail, or a deploy
+    /// would go on to stop the instances that the cluster uses.
     pub fn inquire(
         &mut self,
         subject: Subject,
@@ -45,12 +47,12 @@ impl Core {
         number
     }
 
-    /// Ends an inquiry whose result nobody awaits any more.
+    /// Cancels a confirmation query whose result is no longer needed.
     pub fn cancel_inquiry(&mut self, number: u64) {
         self.route_acks.cancel(number);
     }
 
-    /// Reports the routes that the data plane has applied.
+    /// Records the routes that the data plane has applied.
     pub fn routed(&mut self, routed: RoutedState, own: Now) {
         let now = self.time(own);
         self.route_acks.routed(routed);

@@ -13,10 +13,11 @@ use catalog::{HOST_INSTANCES_MAX, HOST_PORTS_MAX, Load, Service};
 use health::LocalUpdate;
 use problem::Problem;
 
-/// Time from the end of an instance until waiting ones get its share. They may be about to end, too.
+/// Delay between the removal of an instance and admitting waiting ones in its place, since those
+/// may be about to be removed too.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// See the module documentation.
+/// Enforces the per-host limits of instances and ports on the instances that this agent announces.
 #[derive(Debug, Default)]
 pub(crate) struct Quota {
     /// Host and number of ports of each announced instance, by ID.
@@ -36,7 +37,7 @@ impl Quota {
                 .values()
                 .any(|waiting| waiting.contains_key(id))
             {
-                // The excess is being removed, and the delay begins anew.
+                // The excess instances are being removed, so restart the delay.
                 self.retry_at = None;
             }
             self.release(id);
@@ -95,7 +96,7 @@ impl Quota {
         self.retry_at
     }
 
-    /// Returns the updates of waiting instances for which there is room now.
+    /// Returns the updates of waiting instances that now fit within the limits.
     pub(crate) fn take_admitted(&mut self, now: Instant) -> Vec<LocalUpdate> {
         if self.retry_at.take_if(|at| *at <= now).is_none() {
             return Vec::new();
@@ -109,7 +110,8 @@ impl Quota {
         admitted.collect()
     }
 
-    /// Returns the problems of the instances that wait here, and of the `overloaded` hosts of the catalog.
+    /// Returns the problems of local instances over the quota, and of the `overloaded` hosts in the
+    /// catalog.
     pub(crate) fn problems<'a>(
         &self,
         overloaded: impl Iterator<Item = (&'a str, Load)>,

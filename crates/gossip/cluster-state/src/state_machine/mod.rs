@@ -52,7 +52,7 @@ use crate::{
 use health::LocalUpdate;
 use sys::{log::log_limiter::LogLimiter, text::to_millis};
 
-/// Minimum time between two log lines about the same trouble with the same peer.
+/// Minimum time between two log lines about the same error with the same peer.
 const LOG_INTERVAL_MIN: Duration = Duration::from_secs(600);
 
 /// After this many joins, this host starts extra state exchanges until one finds both member tables
@@ -63,7 +63,8 @@ const SYNC_DELAY: Duration = Duration::from_secs(1);
 
 /// Maximum number of names whose conflicts are reported.
 const CONFLICTS_MAX: usize = 64;
-/// Time for which a name conflict is reported after its last sign. Gossip reports no end.
+/// How long a name conflict is reported after it was last seen. Gossip does not signal when one
+/// ends.
 const CONFLICT_SHOWN: Duration = Duration::from_secs(300);
 
 /// A member that has joined or is gone.
@@ -71,7 +72,7 @@ const CONFLICT_SHOWN: Duration = Duration::from_secs(300);
 pub struct MemberChange {
     /// Name of the member.
     pub name: String,
-    /// Its state now: alive, dead or left.
+    /// The member's new state: alive, dead or left.
     pub state: NodeState,
 }
 
@@ -107,13 +108,13 @@ pub enum Action {
     Changed(Change),
     /// Notify subscribers of a member that has joined or is gone.
     MemberChanged(MemberChange),
-    /// Store these drains of instances for the next agent, and the drain of the host.
+    /// Store these instance drains, along with the host-wide drain, for the next agent.
     Keep(Vec<Drain>),
-    /// Return the result of an inquiry to its caller.
+    /// Return the result of a route confirmation query to its caller.
     Applied {
-        /// ID of the inquiry.
+        /// ID of the confirmation query.
         number: u64,
-        /// Hosts that route by the record.
+        /// Which hosts have applied the change.
         applied: Applied,
     },
 }
@@ -125,13 +126,13 @@ pub struct Counters {
     pub records_received: AtomicU64,
     /// Records and documents that could not be decoded.
     pub records_undecodable: AtomicU64,
-    /// Records rejected for their stamp, or for the limit of their host.
+    /// Records rejected for their timestamp, or for the limit of their host.
     pub records_rejected: AtomicU64,
     /// Records sent, own and relayed.
     pub records_broadcast: AtomicU64,
     /// Changes visible to readers.
     pub changes: AtomicU64,
-    /// Status updates for records that are not held.
+    /// Status updates for records that this host does not have.
     pub updates_unusable: AtomicU64,
     /// State exchanges started here that found no difference.
     pub exchanges_same: AtomicU64,
@@ -150,7 +151,8 @@ fn add(counter: &AtomicU64, number: usize) {
     counter.fetch_add(u64::try_from(number).unwrap_or(u64::MAX), Ordering::Relaxed);
 }
 
-/// See the module documentation.
+/// The agent's cluster state machine: combines the replica with state exchanges, the cluster's time
+/// and route confirmations.
 #[derive(Debug)]
 pub struct Core {
     replica: Replica,
@@ -164,7 +166,7 @@ pub struct Core {
     early_updates: EarlyUpdates,
     clock: ClusterClock,
     route_acks: RouteAcks,
-    /// Agents that support requests for confirmations of routing.
+    /// Agents that support routing confirmation requests.
     supporters: BTreeSet<String>,
     /// This host's uncorrected wall clock at the latest input.
     own_clock: Timestamp,
@@ -220,17 +222,18 @@ impl Core {
         &self.replica
     }
 
-    /// Sets the facts about this host.
+    /// Passes this host's local state to the replica.
     pub fn set_host(&mut self, host: &LocalHost) {
         self.replica.set_host(host);
     }
 
-    /// Takes the [`LocalHost::loopback_ports`]. The records of this host depend on them, so they precede each input.
+    /// Updates the [`LocalHost::loopback_ports`]. Call this before each input, since this host's
+    /// records depend on them.
     pub fn set_loopback_ports(&mut self, host: &LocalHost, now: Now) {
         self.replica.set_loopback_ports(host, now);
     }
 
-    /// Takes the changes of the local states to store for the next agent.
+    /// Takes the changed port claim states, to store for the next agent.
     pub fn take_changed_claims(&mut self) -> Vec<(PortClaim, Option<LocalClaimState>)> {
         self.replica.take_changed_claims()
     }
@@ -265,7 +268,8 @@ impl Core {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Whether another member of this name is an agent, not a Go Sidecar or another program.
+    /// Whether `name` is another member that runs this agent, rather than Go Sidecar or other
+    /// software.
     fn is_agent(&self, name: &str) -> bool {
         let snapshot = self.snapshot();
         *snapshot.hostname != *name && snapshot.members.get(name) == Some(&Upkeep::Membership)
@@ -358,12 +362,12 @@ impl Core {
         self.replica.set_awaits_peers(true, now);
     }
 
-    /// Whether that wait still lasts.
+    /// Whether the wait for restarting peers is still in progress.
     pub(crate) fn awaits_peers(&self) -> bool {
         self.returning_peers.is_some()
     }
 
-    /// Completes the steps of the start whose records have arrived.
+    /// Completes the startup steps whose records have arrived.
     fn complete_start(&mut self, now: Now) {
         self.complete_join(now);
         let replica = &self.replica;
@@ -385,7 +389,7 @@ impl Core {
         let ours = self.snapshot();
         let own = self.replica.own_changes();
         if self.initial_sync.is_complete(ours, own, now.monotonic) {
-            // The expected digest takes 8 KiB.
+            // Free the expected digest, which takes 8 KiB.
             self.initial_sync = InitialSync::default();
             self.replica.joined(now);
             self.apply_effects(now);
@@ -565,7 +569,7 @@ impl Core {
         let mut unconfirmed: BTreeMap<String, Vec<Arc<Service>>> = BTreeMap::new();
         for (record, why) in effects.rejected {
             if why == Rejected::NoRoom {
-                // The host has a problem that says so.
+                // Already reported as a problem of that host.
                 continue;
             }
             if matches!(why, Rejected::Unconfirmed(_)) {

@@ -16,11 +16,11 @@ use crate::{
     },
 };
 
-/// In a cluster of more members, a joining agent requests missing records from another member than
-/// the one it joined through.
+/// In a cluster with more members than this, a joining agent requests missing records from a member
+/// other than its seed.
 const SEED_SYNC_MEMBERS_MAX: usize = 64;
-/// Minimum time between exchanges of member tables that replies ask for, regardless of the sender.
-/// A little less than the time between extra state exchanges.
+/// Minimum time between member table exchanges triggered by replies, from any sender. Slightly less
+/// than the time between extra state exchanges.
 const TABLE_EXCHANGE_INTERVAL_MIN: Duration = Duration::from_millis(900);
 
 impl Core {
@@ -125,7 +125,7 @@ impl Core {
             self.remote_state(state, false, now);
         }
         self.apply_effects(now);
-        // The sender has the records of this host only while it lists it as alive.
+        // The sender includes this host's records only while it lists this host as alive.
         let own_roots = [
             self.snapshot().root_of_others(),
             self.snapshot().digest.root(),
@@ -180,7 +180,8 @@ impl Core {
                     anti_entropy::respond_to_want(self.snapshot(), hosts, self.own_clock);
                 self.send(from, messages);
             }
-            // The sender may be of a cluster that this host has left. A new member repeats the exchange with its table.
+            // The sender may belong to a cluster that this host has left. A genuinely new member
+            // repeats the exchange with its member table.
             Message::Offer { .. } | Message::Answer { .. }
                 if !self.snapshot().members.contains_key(from) => {}
             // Both sides keep the newer version of each record, and return those that the other has in an older one.
@@ -194,7 +195,8 @@ impl Core {
                 let better = self.replica.exchanged(Some(from), records, now);
                 self.answer(from, &better);
             }
-            // The confirmation goes to the sender, and other programs would take it for a record.
+            // The confirmation goes to the sender, and other software would mistake it for a
+            // record.
             Message::Confirm { .. } if !self.is_agent(from) => {}
             Message::Confirm {
                 number,
@@ -210,7 +212,8 @@ impl Core {
         }
     }
 
-    /// Notes that a message is the result of a comparison of catalogs, which makes scheduled exchanges unnecessary.
+    /// Cancels scheduled exchanges if `message` is the result of a catalog comparison, which makes
+    /// them unnecessary.
     fn note_comparison(&mut self, message: &Message) {
         if let Message::Same { members } | Message::Digest { members, .. } = message {
             self.new_member_sync.exchanged();
@@ -220,8 +223,8 @@ impl Core {
             }
         }
         if matches!(message, Message::Same { .. }) {
-            // This comes before the reading of the peer's clock, which may reveal a new pause, after which the records may
-            // differ again.
+            // Reset this before reading the peer's clock: that may reveal a new suspend, after
+            // which the records may differ again.
             self.paused_total = Duration::ZERO;
         }
     }
@@ -238,7 +241,8 @@ impl Core {
         let ours = self.replica.snapshot();
         let differing = ours.digest.differences(&digest);
         let many_differ = differing.len() > anti_entropy::NORMAL_DIFFERENCES_MAX;
-        // No exchange ends the difference from a peer that keeps more records of a host than this one.
+        // If the peer keeps more records of an overloaded host than this one does, no exchange can
+        // remove the difference.
         let is_lasting = self.replica.overloaded().any(|(_, load)| load.is_full());
         if many_differ && !is_lasting {
             // The peer may have missed many records, too.
@@ -284,9 +288,9 @@ impl Core {
         self.replica.exchanged(Some(from), records, now);
     }
 
-    /// Starts an exchange with member tables if one without them has found that they differ. The new
-    /// exchange does not compare the tables: two hosts with tables that cannot agree must not
-    /// exchange them for ever.
+    /// Starts a full exchange of member tables if a digest-only exchange found that they differ.
+    /// The new exchange does not compare the tables again, so that two hosts whose tables cannot
+    /// converge do not exchange them forever.
     fn compare_tables(&mut self, with: &str, members: TableComparison, now: Now) {
         let soon = self.tables_exchanged.is_some_and(|at| {
             now.monotonic.saturating_duration_since(at) < TABLE_EXCHANGE_INTERVAL_MIN
@@ -348,7 +352,7 @@ impl Core {
 
     fn count_undecodable(&mut self, subject: &str, error: &json::DecodeError, now: Now) {
         add(&self.counters.records_undecodable, 1);
-        // LogLimiter by kind of error: malformed data differs each time, and would flood the log.
+        // Rate-limit by kind of error: malformed data differs each time, and would flood the log.
         let kind = match error {
             json::DecodeError::Syntax(_) => "syntax",
             json::DecodeError::Shape { field, .. } => field,

@@ -34,9 +34,9 @@ pub struct Timings {
     pub message: Timing,
     /// Merging a peer's state.
     pub merge: Timing,
-    /// Handling an update of an own instance that exists.
+    /// Handling an update of a local instance that exists.
     pub announce: Timing,
-    /// Handling the removal of an own instance.
+    /// Handling the removal of a local instance.
     pub withdraw: Timing,
     /// Passing outgoing messages to gossip.
     pub send: Timing,

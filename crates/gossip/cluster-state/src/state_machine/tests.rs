@@ -450,7 +450,7 @@ fn status_at(lab: &Lab, seen_by: usize, id: &str) -> Status {
 
 const DRAIN: DrainOrder = DrainOrder::Drain { timeout: None };
 
-/// Gives the first host an order for its instance `s`.
+/// Sends the first host a drain command for its instance `s`.
 fn order(lab: &mut Lab, order: DrainOrder) -> Commanded {
     let commanded = lab.command(0, |core, now| core.order_drain("s", order, now));
     commanded.expect("local instance")
@@ -462,7 +462,7 @@ fn inquire(lab: &mut Lab, timeout: Duration) {
     lab.command(0, |core, now| core.inquire(subject, timeout, false, now));
 }
 
-/// Returns the latest result of the first host's inquiries.
+/// Returns the latest result of the first host's confirmation queries.
 fn outcome(lab: &Lab) -> Option<Applied> {
     let applied = lab.hosts[0].applied.last();
     applied.map(|(_, applied)| applied.clone())
@@ -611,7 +611,7 @@ fn agents_confirm_routing_of_a_remote_instance() {
     ask(&mut lab, true);
     lab.run(SECOND);
     assert_eq!(results(&lab), [all]);
-    // It is drained while the hosts are asked whether they still route to it.
+    // The instance is drained while the hosts are asked whether they still route to it.
     ask(&mut lab, false);
     lab.run(SECOND);
     assert_eq!(results(&lab).len(), 1);

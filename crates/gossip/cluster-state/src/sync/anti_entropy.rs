@@ -1,5 +1,5 @@
-//! Anti-entropy protocol between two agents: a few bytes when their catalogs agree, otherwise only the differing
-//! records. Pure: bytes and snapshots go in, bytes come out.
+//! Anti-entropy protocol between two agents: a few bytes when their catalogs agree, otherwise only
+//! the differing records. Pure: bytes and snapshots go in, bytes come out.
 //!
 //! ```text
 //! A → B  root      one hash of all live records, and one of the member table
@@ -11,8 +11,8 @@
 //! A → B  answer    A's newer versions of those records
 //! ```
 //!
-//! If many buckets differ, as for a joining agent or after a partition, they contain nearly all records. Then the
-//! agents compare hosts first:
+//! If many buckets differ, as for a joining agent or after a partition, they contain nearly all
+//! records. Then the agents compare hosts first:
 //!
 //! ```text
 //! A → B  outline   a hash of A's records for each host, dead or alive
@@ -21,22 +21,25 @@
 //! A → B  answer    the records that B wants and, as above, A's newer versions of B's records
 //! ```
 //!
-//! Offers and answers travel as stream messages, in pieces. A receiver that holds a newer version of a record sends it
-//! back, tombstones included, so a host that was suspended cannot revive deleted records. Each step is an ordinary
-//! merge: lost, duplicated or late messages do no harm, and the next exchange starts afresh.
+//! Offers and answers travel as stream messages, in batches. A receiver that holds a newer version
+//! of a record sends it back, tombstones included, so a host that was suspended cannot revive
+//! deleted records. Each step is an ordinary merge: lost, duplicated or late messages do no harm,
+//! and the next exchange starts afresh.
 //!
-//! If the member tables are equal too, neither side sends its table. If they differ, the reply reports it, and A starts
-//! one full exchange, which carries both tables and does not compare them.
+//! If the member tables are equal too, neither side sends its table. If they differ, the reply
+//! reports it, and A starts one full exchange, which carries both tables and does not compare them.
 //!
-//! Each message starts with the sender's name and its uncorrected wall clock, so that both sides learn the offset of
-//! their clocks. The transit time is too short to matter.
+//! Each message starts with the sender's name and its uncorrected wall clock, so that both sides
+//! learn the offset of their clocks. The transit time is too short to matter.
 //!
-//! An agent that joins by address does not know whether the peer is an agent or a Go Sidecar. It sends its whole state
-//! as JSON, as in every exchange with a Go Sidecar, and adds a root in a field that Go Sidecar ignores. An agent
-//! replies to the root, so that seeds need not send their whole catalog to every starting agent.
+//! An agent that joins by address does not know whether the peer is an agent or a Go Sidecar. It
+//! sends its whole state as JSON, as in every exchange with a Go Sidecar, and adds a root in a
+//! field that Go Sidecar ignores. An agent replies to the root, so that seeds need not send their
+//! whole catalog to every starting agent.
 //!
-//! Above 64 members, a joining agent that lacks many records requests them from a random member, not from its seed.
-//! More than 64 changes of one exchange are not gossiped again, as other members have them.
+//! Above 64 members, a joining agent that lacks many records requests them from a random member,
+//! not from its seed. More than 64 changes of one exchange are not gossiped again, as other members
+//! have them.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -74,7 +77,8 @@ pub const NORMAL_DIFFERENCES_MAX: usize = 8;
 /// Precedes the root in a JSON state.
 const GREETING_ROOT_FIELD: &str = ",\"Exchange\":\"";
 
-/// Maximum hosts in an outline: a message of half the bytes that a stream message can have.
+/// Maximum number of hosts in a per-host digest message, so that it takes half the maximum size of
+/// a stream message.
 const OUTLINE_MAX: usize = STREAM_USER_BYTES_MAX / 2 / OUTLINE_HOST_BYTES;
 
 /// Bytes of records after which a message is complete; half of the maximum of a stream message.
@@ -104,7 +108,7 @@ pub enum TableComparison {
     NotCompared = 2,
 }
 
-/// The state of a member, as far as a follower has it. No member is at the default.
+/// A follower's position in a member's change feed. The default value matches no member.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Position {
     /// Root of the catalog's digest.
@@ -153,7 +157,8 @@ pub enum Message {
     },
     /// Hashes of the sender's records for each host.
     Outline(Outline),
-    /// Requests the records of these hosts, given by their numbers in outlines.
+    /// Requests the records of these hosts, identified by their name hashes in the per-host
+    /// digests.
     Want(Vec<u64>),
     /// Asks the receiver to confirm once its routes follow these records; see [`crate::route_ack`].
     Confirm {
@@ -178,12 +183,12 @@ pub enum Message {
     Follow {
         /// The state that the sender has.
         position: Position,
-        /// The sender's host key as metadata has it, by which gossip refuses an expelled host.
+        /// The sender's host key as written in metadata, which lets gossip reject an expelled host.
         host_key: Bytes,
     },
     /// Changes for a detached host.
     News {
-        /// The state that they lead to.
+        /// The feed position after applying these changes.
         position: Position,
         /// Whether these are all live records.
         is_whole: bool,
@@ -195,14 +200,14 @@ pub enum Message {
         /// The report, as JSON.
         report: Bytes,
     },
-    /// A question of the application; see [`crate::peer_query`].
+    /// An application-level query; see [`crate::peer_query`].
     Query {
-        /// The question, in the application's format.
+        /// The query, in the application's format.
         question: Bytes,
     },
-    /// Answer to a question of the application.
+    /// Response to an application-level query.
     QueryAnswer {
-        /// The answer, in the application's format.
+        /// The response, in the application's format.
         answer: Bytes,
     },
 }
@@ -210,7 +215,7 @@ pub enum Message {
 /// Reason for dropping a message.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum MessageDecodeError {
-    /// The message ends within its head, or is of another protocol.
+    /// The message is truncated within its header, or belongs to another protocol.
     #[error("cannot decode the head of a message of an exchange")]
     Head,
     /// The kind is unknown, or the body does not fit it.
@@ -402,7 +407,7 @@ impl MessageHeader {
     fn write(&self, out: &mut Vec<u8>) {
         write_name(out, &self.from);
         let micros = self.clock.as_unix_nanos().div_euclid(1000);
-        // Ten thousand years take less than half of the range.
+        // Ten thousand years in microseconds take less than half of the `i64` range.
         let micros = i64::try_from(micros).unwrap_or(i64::MAX);
         out.extend(micros.to_le_bytes());
     }
@@ -411,7 +416,7 @@ impl MessageHeader {
         let (from, rest) = read_name(bytes)?;
         let (micros, _) = rest.split_first_chunk::<8>()?;
         let clock = Timestamp::from_unix_nanos(i128::from(i64::from_le_bytes(*micros)) * 1000);
-        // Clocks beyond the end of the calendar are set to its end, which is not a whole
+        // Out-of-range clocks are clamped to the maximum timestamp, which is not a whole
         // microsecond.
         let micros = clock.as_unix_nanos().div_euclid(1000);
         let clock = Timestamp::from_unix_nanos(micros * 1000);
@@ -459,9 +464,10 @@ pub fn opening(ours: &Snapshot, clock: Timestamp, members: Option<u64>) -> Bytes
     Message::Root { records, members }.encode(&MessageHeader::of(ours, clock))
 }
 
-/// Opening message to a peer of unknown kind. It has only this host's own records: right after a move to another cluster,
-/// the published catalog may still have those of the old one. An agent receives the rest in the same exchange, from the
-/// writer; a Go Sidecar with the first state exchange after it has become a member.
+/// Opening message to a peer of unknown kind. It contains only this host's own records: right after
+/// a move to another cluster, the published catalog may still have those of the old one. An agent
+/// receives the rest from the writer in the same exchange; a Go Sidecar gets it with the first
+/// state exchange after it has become a member.
 pub fn greeting(ours: &Snapshot, clock: Timestamp) -> Bytes {
     let mut own = Snapshot::empty(&ours.hostname, &ours.cluster_name);
     if let Some((name, host)) = ours.hosts.get_key_value(&ours.hostname) {
@@ -477,7 +483,7 @@ pub fn greeting(ours: &Snapshot, clock: Timestamp) -> Bytes {
     state.into()
 }
 
-/// Returns the root in a greeting. It is the last field, so the state need not be parsed.
+/// Extracts the root message from a hello. It is the last field, so the state need not be parsed.
 fn root_of_greeting(state: &[u8]) -> Option<Bytes> {
     let state = state.strip_suffix(b"\"}")?;
     let length = state.iter().rev().position(|byte| *byte == b'"')?;
@@ -540,7 +546,7 @@ fn answer_root(ours: &Snapshot, same: bool, members: TableComparison, clock: Tim
     message.encode(&MessageHeader::of(ours, clock))
 }
 
-/// Messages to a peer with a digest that differs from this host's in `buckets`.
+/// Returns the messages for a peer whose digest differs from this host's in `buckets`.
 pub fn respond_to_digest(ours: &Snapshot, buckets: &Buckets, clock: Timestamp) -> Vec<Bytes> {
     if buckets.len() <= NORMAL_DIFFERENCES_MAX || ours.hosts.size() > OUTLINE_MAX {
         return offers(ours, buckets, clock);
@@ -548,7 +554,7 @@ pub fn respond_to_digest(ours: &Snapshot, buckets: &Buckets, clock: Timestamp) -
     vec![Message::Outline(ours.outline()).encode(&MessageHeader::of(ours, clock))]
 }
 
-/// Messages to a peer that has sent the outline `theirs`.
+/// Returns the messages for a peer that has sent the per-host digests `theirs`.
 pub fn respond_to_outline(ours: &Snapshot, theirs: &Outline, clock: Timestamp) -> Vec<Bytes> {
     let OutlineComparison {
         offered,
@@ -560,7 +566,7 @@ pub fn respond_to_outline(ours: &Snapshot, theirs: &Outline, clock: Timestamp) -
     want.into_iter().chain(answers(&head, &offered)).collect()
 }
 
-/// Messages to a peer that has requested the records of these hosts.
+/// Returns the messages for a peer that has requested the records of these hosts.
 pub fn respond_to_want(ours: &Snapshot, hosts: Vec<u64>, clock: Timestamp) -> Vec<Bytes> {
     answers(
         &MessageHeader::of(ours, clock),
@@ -607,7 +613,7 @@ fn offers(ours: &Snapshot, differing: &Buckets, clock: Timestamp) -> Vec<Bytes> 
     offers
 }
 
-/// Splits records into answers of bounded size.
+/// Splits records into [`Message::Answer`] messages of bounded size.
 pub fn answers<'a>(
     head: &MessageHeader,
     records: impl IntoIterator<Item = &'a Arc<Service>>,
@@ -638,7 +644,7 @@ pub fn answers<'a>(
 pub fn confirm_request(number: u64, is_routed: Option<bool>, records: &[Arc<Service>]) -> Message {
     let mut batch = RecordBatch::default();
     for record in records {
-        // All fit: their number is limited.
+        // All records fit, because their number is limited.
         batch.push(record);
     }
     Message::Confirm {
@@ -670,7 +676,7 @@ impl RecordBatch {
         self.text.is_empty()
     }
 
-    /// Whether the next record belongs into another message.
+    /// Whether the next record should go into a new message.
     fn is_full(&self) -> bool {
         self.text.len() >= BATCH_BYTES
     }

@@ -12,7 +12,7 @@ use catalog::{Buckets, Digest, Service, Snapshot, Timestamp, bucket_of};
 const RECORDS_TIMEOUT: Duration = Duration::from_secs(2);
 /// One bucket in this many may differ at the end: records of a large cluster change all the time.
 const BUCKETS_PER_TOLERATED_DIFFERENCE: usize = 64;
-/// If more buckets differ, they are not searched for records that have changed meanwhile.
+/// If more buckets than this differ, they are not searched for records that have changed meanwhile.
 const COMPARED_MAX: usize = 64;
 
 /// The state of the first join.
@@ -26,7 +26,7 @@ pub struct InitialSync {
 #[derive(Debug)]
 struct ExpectedRecords {
     digest: Box<Digest>,
-    /// Time of the digest, by the clock of its host.
+    /// When the digest was taken, by its sender's clock.
     taken_at: Timestamp,
     /// Number of buckets that may still differ.
     tolerated: usize,

@@ -1,9 +1,9 @@
 //! Scheduler for state exchanges with new members. Pure: members and time go in, an address comes
 //! out.
 //!
-//! A host that joins through an agent exchanges states with it on the way. A host that joins
-//! through another program, for example Serf, which neither accepts nor relays records, learns of
-//! the agents by name alone. The same applies to all members when two halves of a cluster
+//! A host that joins through an agent exchanges states with it as part of the join. A host that
+//! joins through other software, for example Serf, which neither accepts nor relays records, learns
+//! of the agents by name alone. The same applies to all members when two halves of a cluster
 //! reconnect. The records would arrive with the next periodic exchange, up to twenty seconds later,
 //! or with their refresh. Therefore this host starts an exchange with one of the new members, about
 //! half a second later, unless it receives a state before.
@@ -32,7 +32,7 @@ const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Approximate number of members that contact a single new member.
 const SYNCS_PER_NEW_MEMBER: usize = 3;
 
-/// New members that hold records.
+/// Schedules a state exchange with one of the newly joined members.
 #[derive(Debug)]
 pub struct NewMemberSync {
     us: String,

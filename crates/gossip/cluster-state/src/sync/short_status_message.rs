@@ -1,18 +1,19 @@
 //! Status update: short form of a record for agents that hold it already, if only its status and
-//! stamp have changed. Most changes are of this kind, and the update has a tenth of the size of a
-//! whole record.
+//! timestamp have changed. Most changes are of this kind, and the update has a tenth of the size of
+//! a whole record.
 //!
 //! | bytes | content |
 //! | --- | --- |
 //! | 2 | `d1 55` |
-//! | 8 | stamp, nanoseconds since 1970, little-endian |
+//! | 8 | timestamp, nanoseconds since 1970, little-endian |
 //! | 1 | status, as in JSON |
 //! | 4 | low half of the hash of all other fields ([`catalog::content_hash`]), little-endian |
 //! | 1 + n | length and name of the host |
 //! | rest | ID of the instance |
 //!
 //! A receiver without a record of this hash cannot apply the update, and knows that it has missed a
-//! message, or that the message is late: a record that is too large for a datagram travels in a stream.
+//! message, or that the message is late: a record that is too large for a datagram travels in a
+//! stream.
 
 use std::collections::VecDeque;
 
@@ -23,10 +24,12 @@ use super::anti_entropy::MAGIC;
 
 const UPDATE: u8 = b'U';
 const FIXED_BYTES: usize = 16;
-/// Maximum number of updates that wait for their records. A further one replaces the oldest.
+/// Maximum number of updates buffered until their records arrive. Beyond that, the oldest is
+/// dropped.
 const EARLY_MAX: usize = 64;
 
-/// See the module documentation.
+/// Compact message that changes only the status and timestamp of a record that the receiver already
+/// has.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StatusUpdate {
     /// Host of the instance.
@@ -35,7 +38,7 @@ pub struct StatusUpdate {
     pub id: String,
     /// New status.
     pub status: Status,
-    /// New stamp.
+    /// New timestamp.
     pub updated: Timestamp,
     content: u32,
 }
@@ -53,7 +56,7 @@ impl EarlyUpdates {
         self.0.push_back(update);
     }
 
-    /// Returns the newest record that follows from this one and an update that has waited for it.
+    /// Applies the newest buffered update for this record, if there is one, and returns the result.
     pub fn applied_to(&self, record: &Service) -> Option<Service> {
         let is_newer = |update: &&StatusUpdate| {
             update.hostname == record.hostname
@@ -75,8 +78,8 @@ impl StatusUpdate {
         bytes.starts_with(&[MAGIC, UPDATE])
     }
 
-    /// Encodes the status and the stamp of this record. Returns `None` if the stamp or the name of
-    /// the host does not fit.
+    /// Encodes the status and the timestamp of this record. Returns `None` if the timestamp or the
+    /// name of the host does not fit.
     pub fn encode(record: &Service) -> Option<Bytes> {
         let updated = i64::try_from(record.updated.as_unix_nanos()).ok()?;
         let host = record.hostname.as_bytes();
@@ -112,7 +115,7 @@ impl StatusUpdate {
         })
     }
 
-    /// Returns the whole record, if `held` has the content that the sender expects.
+    /// Returns the updated record, if `stored` has the content that the sender expects.
     pub fn applied_to(&self, stored: &Service) -> Option<Service> {
         (content(stored) == self.content).then(|| Service {
             status: self.status,
@@ -123,7 +126,7 @@ impl StatusUpdate {
 }
 
 fn content(record: &Service) -> u32 {
-    // The low half.
+    // Keep the low 32 bits.
     content_hash(record) as u32
 }
 

@@ -1,12 +1,13 @@
-//! Scheduler for extra state exchanges, when this host has noticed that it lacks records: a status update without its
-//! record, many differing buckets, an impossible stamp, a long suspend. Pure.
+//! Scheduler for extra state exchanges, when this host has noticed that it lacks records: a status
+//! update without its record, many differing buckets, an impossible timestamp, a long suspend.
+//! Pure.
 //!
-//! Regardless of the messages from peers, this host starts at most one such exchange per second, and one with the same
-//! peer in ten seconds.
+//! Regardless of the messages from peers, this host starts at most one such exchange per second,
+//! and one with the same peer in ten seconds.
 //!
-//! An exchange that finds more than 8 differing buckets is followed by another one a second later. The same applies
-//! after eight members have joined, until both sides know the same members: a cluster that starts at once agrees within
-//! seconds.
+//! An exchange that finds more than 8 differing buckets is followed by another one a second later.
+//! The same applies after eight members have joined, until both sides know the same members: a
+//! cluster that starts at once agrees within seconds.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -17,7 +18,8 @@ use std::{
 const SYNC_INTERVAL_MIN: Duration = Duration::from_secs(1);
 /// Minimum time between two exchanges with the same member, if it is requested by name.
 const SAME_MEMBER_INTERVAL_MIN: Duration = Duration::from_secs(10);
-/// Maximum attempts until a member answers; after that the periodic exchange has to help.
+/// Maximum number of attempts until a member responds; after that, the periodic exchange takes
+/// over.
 const ATTEMPTS_MAX: u8 = 5;
 /// Maximum members in the queue.
 const QUEUE_MAX: usize = 64;
@@ -25,8 +27,8 @@ const QUEUE_MAX: usize = 64;
 /// Queue of members for state exchanges.
 #[derive(Debug, Default)]
 pub struct SyncScheduler {
-    /// Queued members, with the earliest time: a member that was asked recently may have no newer
-    /// records.
+    /// Queued members, each with the earliest time to ask it: a recently asked member is unlikely
+    /// to have newer records.
     queue: BTreeMap<String, Instant>,
     /// Hosts to queue as soon as they are members.
     awaiting_join: BTreeSet<String>,
@@ -74,7 +76,7 @@ impl SyncScheduler {
         }
     }
 
-    /// Requests exchanges with random members until one answers.
+    /// Requests exchanges with random members until one responds.
     pub fn request_sync_until_answered(&mut self, now: Instant) {
         self.attempts_left = ATTEMPTS_MAX;
         self.next_attempt.get_or_insert(now);

@@ -1,4 +1,4 @@
-//! Log lines for changes. Each change has its own line; of many at once, as when a host dies, most are only counted.
+//! Logs catalog changes, one line each. In a burst, as when a host dies, most are only counted.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -16,7 +16,7 @@ const WINDOW: Duration = Duration::from_secs(1);
 /// Maximum number of instances that are remembered as not ready.
 const UNREADY_MAX: usize = 4096;
 
-/// State of the current window.
+/// Rate-limits the log lines for catalog changes.
 #[derive(Debug, Default)]
 pub(crate) struct ChangeLog {
     began: Option<Instant>,
@@ -33,7 +33,8 @@ impl ChangeLog {
     pub(crate) fn log_changes(&mut self, changes: &[Change], now: Instant) {
         for line in self.lines(changes, now) {
             match line {
-                // Most programs fail their first checks while they start. Their host warns if that lasts.
+                // Most services fail their first checks while starting. Their host warns if that
+                // persists.
                 Line::Change(change)
                     if change.previous == Status::Unknown
                         && change.service.status == Status::Unhealthy =>

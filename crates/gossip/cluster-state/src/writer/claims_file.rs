@@ -1,7 +1,7 @@
-//! States of this host's claims of ServicePorts on disk, for the next agent.
+//! Persists the states of this host's ServicePort claims for the next agent.
 //!
-//! The records in the cluster show which claims wait, but they are lost when all agents restart together, and they do not show
-//! whether an instance was ever healthy.
+//! The records in the cluster show which claims wait, but they are lost when all agents restart
+//! together, and they do not show whether an instance was ever healthy.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -25,11 +25,11 @@ const FILE: StateFile = StateFile {
     loss: "only the cluster remembers which services own their ports",
 };
 
-/// Pause after a write, for each claim in the file. So a burst of changes takes a small part of a processor with any number
-/// of claims, and a host with a hundred of them waits for 10 ms.
+/// Delay after a write, per claim in the file. This keeps CPU use low during a burst of changes,
+/// however many claims there are. A host with a hundred claims waits 10 ms.
 const PAUSE_PER_CLAIM: Duration = Duration::from_micros(100);
 
-/// The local states to store.
+/// The claim states to store.
 pub type StoredClaims = BTreeMap<PortClaim, LocalClaimState>;
 
 #[derive(Serialize, Deserialize)]
@@ -45,7 +45,8 @@ struct Entry {
     local_state: LocalClaimState,
 }
 
-/// Loads the local states that the previous agent stored; none if there is no readable file. Blocks.
+/// Loads the claim states that the previous agent stored; none if there is no readable file.
+/// Blocks.
 pub fn load(directory: &StateDirectory) -> StoredClaims {
     let document = directory.load_json::<Document>(FILE);
     let entries = document.into_iter().flat_map(|document| document.claims);
@@ -54,7 +55,7 @@ pub fn load(directory: &StateDirectory) -> StoredClaims {
         .collect()
 }
 
-/// Stores the newest states until `shutdown`, and the last ones then.
+/// Stores the claim states after each change, and a last time at `shutdown`.
 pub async fn keep(
     directory: StateDirectory,
     mut claims_rx: watch::Receiver<StoredClaims>,

@@ -34,17 +34,17 @@ use health::LocalUpdate;
 
 /// Maximum inputs applied before one snapshot is published for all of them.
 const BATCH_MAX: usize = 1024;
-/// Time after which a batch ends, so that the large records of one host do not hold back the routes of all.
+/// Maximum duration of a batch, so that one host's large records do not delay everyone's routes.
 const BATCH_TIME_MAX: Duration = Duration::from_millis(250);
 
-/// Commands of the agent to the writer.
+/// Commands from the agent to the writer.
 #[derive(Debug)]
 pub enum WriterCommand {
     /// The first join was tried, or has taken too long.
     Joined,
-    /// Write tombstones for own services and confirm.
+    /// Write tombstones for all local services, then reply.
     Farewell(oneshot::Sender<()>),
-    /// Confirm, to show that the writer is alive.
+    /// Reply, to show that the writer is alive.
     Answer(oneshot::Sender<()>),
     /// Merge these departed hosts, and remove those that have expired.
     MergeDeparted(Vec<DepartedHost>),
@@ -52,7 +52,8 @@ pub enum WriterCommand {
     EndSilence(Arc<str>),
     /// This host has moved to another cluster.
     ClusterChanged,
-    /// Merge a state that this host has fetched, and reply whether it has the records of the sender.
+    /// Merge a state that this host has fetched, and reply whether this host now has the same
+    /// records as the sender.
     Fetched(Bytes, Attachment, oneshot::Sender<bool>),
 }
 
@@ -61,7 +62,7 @@ pub enum WriterCommand {
 pub struct DrainRequest {
     /// ID of the instance.
     pub id: String,
-    /// The change.
+    /// Whether to drain or undrain.
     pub order: DrainOrder,
     /// Timeout for the confirmations of all agents; `None` if the client does not wait for them.
     pub wait: Option<Duration>,
@@ -72,7 +73,7 @@ pub struct DrainRequest {
 /// The outcome of a [`DrainRequest`].
 #[derive(Debug)]
 pub enum DrainOutcome {
-    /// The change is in force, or was already.
+    /// The command has been applied, or was already in effect.
     Done {
         /// The status of the instance.
         done: Commanded,
@@ -88,7 +89,7 @@ pub enum DrainOutcome {
 /// A drain command for the whole host.
 #[derive(Debug)]
 pub struct HostDrainRequest {
-    /// The change.
+    /// Whether to drain or undrain.
     pub order: DrainOrder,
     /// Receives the drains to store, once the published view shows the change.
     pub reply_tx: oneshot::Sender<Kept>,
@@ -99,7 +100,7 @@ pub struct HostDrainRequest {
 pub struct HoldRequest {
     /// Name of the service.
     pub service: String,
-    /// The change.
+    /// Whether to start, renew or end the hold.
     pub order: HoldOrder,
     /// Receives the outcome, once the published view shows the change.
     pub reply_tx: oneshot::Sender<Result<(), TooManyHolds>>,
@@ -114,7 +115,7 @@ pub struct RoutingRequest {
     pub is_routed: bool,
     /// Timeout for the confirmations.
     pub within: Duration,
-    /// Receives the result. Dropping the receiver ends the inquiry.
+    /// Receives the result. Dropping the receiver cancels the query.
     pub applied_tx: oneshot::Sender<Applied>,
 }
 
@@ -151,7 +152,7 @@ pub struct Inputs {
     pub commands_rx: mpsc::Receiver<WriterCommand>,
     /// The routes that the data plane has applied.
     pub routed_rx: watch::Receiver<RoutedState>,
-    /// Facts about this host, on which its routes depend.
+    /// This host's local state, on which its routes depend.
     pub host_rx: watch::Receiver<LocalHost>,
 }
 
@@ -166,11 +167,12 @@ pub struct Outputs {
     pub members: SharedJournal<MemberChange>,
     /// The drains to store for the next agent.
     pub kept_tx: watch::Sender<Kept>,
-    /// The local states to store for the next agent.
+    /// The port claim states to store for the next agent.
     pub claims_tx: watch::Sender<StoredClaims>,
 }
 
-/// The writer.
+/// The catalog's single writer task: feeds inputs to the state machine and publishes the resulting
+/// views.
 #[derive(Debug)]
 pub struct Registry {
     core: Core,
@@ -179,11 +181,11 @@ pub struct Registry {
     outputs: Outputs,
     deriver: RouteDeriver,
     gate: ReadinessGate,
-    /// Callers that wait for the result of an inquiry.
+    /// Callers waiting for the result of a route confirmation query, by query ID.
     applied_txs: BTreeMap<u64, oneshot::Sender<Applied>>,
     /// Callers whose drain of the host is not in a published view yet.
     host_drain_txs: Vec<oneshot::Sender<Kept>>,
-    /// The same for holds.
+    /// Callers whose hold is not in a published view yet.
     hold_txs: Vec<oneshot::Sender<Result<(), TooManyHolds>>>,
     /// Changes that are not in a published snapshot yet.
     unpublished: Vec<Change>,
@@ -191,8 +193,8 @@ pub struct Registry {
 }
 
 impl Registry {
-    /// Creates a writer for `state_machine` that sends through `gossip` and reports to `suspend` that it is
-    /// alive.
+    /// Creates a writer for the state machine `core` that sends through `gossip` and reports to
+    /// `awake` that it is alive.
     pub fn new(
         core: Core,
         gossip: memberlist::Handle,
@@ -244,9 +246,9 @@ impl Registry {
         deadlines.into_iter().flatten().min()
     }
 
-    /// Handles an input. Before the end of the join, it first handles the queued gossip events:
-    /// they contain the status of this host's services before the restart of the agent. Likewise the members of
-    /// a fetched table precede their records.
+    /// Handles an input. Before finishing the join, it first handles the queued gossip events, as
+    /// they contain the status that this host's services had before the agent restarted. Likewise,
+    /// the members of a fetched table are handled before their records.
     fn take(&mut self, input: Input, inputs: &mut Inputs) {
         self.core
             .set_loopback_ports(&inputs.host_rx.borrow(), now());
@@ -303,7 +305,7 @@ impl Registry {
             Input::WriterCommand(WriterCommand::EndSilence(name)) => self.core.end_silence(&name),
             Input::WriterCommand(WriterCommand::ClusterChanged) => self.core.cluster_changed(),
             Input::WriterCommand(WriterCommand::Fetched(state, attachment, is_same_tx)) => {
-                // The host may have attached meanwhile.
+                // The follower may be gone if the host has rejoined gossip meanwhile.
                 let _ = is_same_tx.send(self.core.fetched(&state, attachment, now));
             }
             Input::Tick => self.core.tick(now),
@@ -314,7 +316,7 @@ impl Registry {
         self.execute_actions();
     }
 
-    /// Starts an inquiry, and ends those whose callers have gone.
+    /// Starts a route confirmation query, and cancels those whose callers have gone.
     fn inquire(
         &mut self,
         subject: Subject,
@@ -448,7 +450,7 @@ impl Registry {
         let mut awaited = replica.awaited();
         if replica.has_joined() && !self.gate.is_open {
             awaited.extend(readiness::awaited_homes(&host, catalog));
-            // While the source itself is awaited, its name says more.
+            // While the discovery source itself is pending, its name is more informative.
             if host.awaits_published && awaited.is_empty() {
                 awaited.push(readiness::PUBLISHED);
             }
@@ -492,7 +494,7 @@ impl Registry {
             (self.outputs.changes).send_modify(|journal| journal.push(change));
         }
         for reply_tx in self.host_drain_txs.drain(..) {
-            // The order stays in force if the client has disconnected.
+            // The command stays in effect if the client has disconnected.
             let _ = reply_tx.send(self.outputs.kept_tx.borrow().clone());
         }
         for reply_tx in self.hold_txs.drain(..) {
@@ -503,7 +505,7 @@ impl Registry {
 }
 
 impl Inputs {
-    /// Returns the next input, or a tick at `deadline`; `None` when the agent has ended.
+    /// Returns the next input, or a tick at `deadline`; `None` when the agent is shutting down.
     async fn next(&mut self, deadline: Option<Instant>) -> Option<Input> {
         tokio::select! {
             command = self.commands_rx.recv() => command.map(Input::WriterCommand),

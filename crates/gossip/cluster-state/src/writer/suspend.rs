@@ -1,10 +1,11 @@
-//! Detection of suspends: the total time that this machine has been suspended, and whether the writer has noticed.
-//! `Instant` stops while a machine is suspended; this module reads a clock that does not. `state_machine` decides on
-//! the consequences.
+//! Detects system suspends: the total time that this machine has been suspended, and whether the
+//! writer has noticed. `Instant` stops while a machine is suspended; this module reads a clock that
+//! does not. `state_machine` decides on the consequences.
 //!
-//! Tombstones are kept for 3 h. A host that slept for more than an hour could revive deleted records, so it drops all
-//! records of other hosts and requests them from a member. Until the answer arrives, readers see the services of this
-//! host alone. Short sleeps add up until an exchange finds both sides equal.
+//! Tombstones are kept for 3 h. A host that slept for more than an hour could revive deleted
+//! records, so it drops all records of other hosts and requests them from a member. Until the
+//! response arrives, readers see the services of this host alone. Short sleeps add up until an
+//! exchange finds both sides equal.
 
 use std::{
     sync::atomic::{AtomicU64, Ordering},
@@ -15,10 +16,10 @@ use rustix::time::{ClockId, clock_gettime};
 
 use crate::state_machine::SLEEP_MAX;
 
-/// Includes suspended time.
+/// The clock that includes time spent suspended.
 #[cfg(target_os = "linux")]
 const BOOT_TIME: ClockId = ClockId::Boottime;
-/// Other systems include suspended time in this one.
+/// On other systems, the monotonic clock includes time spent suspended.
 #[cfg(not(target_os = "linux"))]
 const BOOT_TIME: ClockId = ClockId::Monotonic;
 
@@ -27,7 +28,7 @@ const BOOT_TIME: ClockId = ClockId::Monotonic;
 pub struct SuspendDetector {
     boot: Duration,
     monotonic: Instant,
-    /// Boot time of the writer's latest input, in seconds.
+    /// Time since boot at the writer's latest input, in seconds.
     seen: AtomicU64,
 }
 

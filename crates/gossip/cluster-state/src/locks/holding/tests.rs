@@ -6,11 +6,12 @@ use routes::View;
 
 use super::*;
 
-/// The host `a`, which grants every lock. The home of `shop/db` is `b`, whose answers a test has to give.
+/// The host `a`, which grants every lock. The home of `shop/db` is `b`, whose responses the test
+/// must supply.
 struct Rig {
     holding: Holding,
     seen: Observation,
-    /// The questions to `a`.
+    /// The lock requests sent to `a`.
     questions: Vec<LockQuestion>,
 }
 
@@ -75,7 +76,7 @@ impl Rig {
         self.execute();
     }
 
-    /// Returns the questions that are due after this time.
+    /// Returns the lock requests that are due after this time.
     fn pass(&mut self, time: Duration) -> &[LockQuestion] {
         self.questions.clear();
         self.seen.now += time;

@@ -34,7 +34,7 @@ fn take(replica: &mut Replica, service: &str, second: u64) -> Result<(), TooMany
     replica.order_hold(service, HoldOrder::Take { except }, now(second))
 }
 
-/// A replica with the healthy instances `old` and `new`, the second of which has started under a hold.
+/// A replica with the healthy instances `old` and `new`, where `new` has started under a hold.
 fn holding() -> Replica {
     let mut replica = Replica::new("me", "default", [], now(100));
     replica.joined(now(100));

@@ -10,7 +10,7 @@ use super::super::{Effects, Kind, tests::Observed};
 use super::*;
 use crate::test_cluster::{checked, now, service};
 
-/// Three replicas that receive all records of each other. The first two are both named `twin`.
+/// Three replicas that receive all of each other's records. The first two are both named `twin`.
 struct Twins {
     replicas: [Observed; 3],
     at: u64,
@@ -19,7 +19,8 @@ struct Twins {
 }
 
 impl Twins {
-    /// The first twin announces its instances at second 100; the third host knows them.
+    /// The first host named `twin` announces its instances at second 100; the third host knows
+    /// them.
     fn new(instances: &[&str]) -> Self {
         let mut twins = Self {
             replicas: ["twin", "twin", "third"].map(|name| started(name, 100)),
@@ -51,7 +52,7 @@ impl Twins {
     fn announce(&mut self, host: usize, id: &str) {
         let name = self.replicas[host].hostname();
         let mut service = service(name, id, 0, Status::Alive);
-        // The twins run different containers, even with the same ID.
+        // The two hosts named `twin` run different containers, even with the same ID.
         service.image = format!("of-{host}");
         let effects = self.replicas[host].local(checked(service), now(self.at));
         self.deliver(host, effects);
@@ -99,7 +100,7 @@ impl Twins {
         }
     }
 
-    /// Asserts that every host sees exactly these instances of the twins.
+    /// Asserts that every host sees exactly these instances of the two hosts named `twin`.
     fn expect(&self, instances: &[&str]) {
         for (number, replica) in self.replicas.iter().enumerate() {
             let services = replica.snapshot().services();

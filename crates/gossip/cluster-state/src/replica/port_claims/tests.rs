@@ -22,7 +22,7 @@ const PORT: u16 = 5432;
 /// A cluster, and the containers of its hosts.
 struct World {
     lab: Lab,
-    /// By ID, with their hosts. The status is the result of the check.
+    /// Containers by ID, each with its host. The status is the result of the health check.
     containers: BTreeMap<String, (usize, Service)>,
     /// The service that no host may route the port to.
     forbidden: Option<&'static str>,

@@ -81,7 +81,7 @@ fn recipients(outputs: &[AckOutput]) -> Vec<String> {
     recipients.collect()
 }
 
-/// Result of an inquiry, which must be the only output.
+/// Result of a confirmation query, which must be the only output.
 fn result(outputs: &[AckOutput], inquiry: u64) -> &Applied {
     match outputs {
         [AckOutput::Done { number, applied }] if *number == inquiry => applied,

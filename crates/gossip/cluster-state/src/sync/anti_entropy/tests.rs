@@ -285,7 +285,7 @@ fn greeting_is_a_state_for_go_and_a_root_for_agents() {
     let greeting = greeting(one.snapshot(), clock());
     let text = std::str::from_utf8(&greeting).expect("JSON");
     let read = |text| json::decode_state(text).map(|records| records.len());
-    // It contains no records of other hosts.
+    // The hello contains no records of other hosts.
     assert_eq!(read(text.as_bytes()).ok(), Some(0));
     let plain = json::encode_replica(one.snapshot());
 
