@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Port, Service, Status, Timestamp};
 
-/// Material change of an instance, which is more than a refresh.
+/// A change to an instance that matters to readers, as opposed to a mere refresh.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Change {
     /// The instance after the change, as snapshots show it.
@@ -18,8 +18,9 @@ pub struct Change {
     pub address_changes: Vec<AddressChange>,
     /// The state's `LastChanged` at the change.
     pub time: Timestamp,
-    /// Whether this host derived the change from a membership change or from the passing of time, rather than from a
-    /// received record. The record's stamp is then not the time of the change.
+    /// Whether this host derived the change from a membership change or from the passing of time,
+    /// rather than from a received record. The record's timestamp is then not the time of the
+    /// change.
     pub derived: bool,
 }
 

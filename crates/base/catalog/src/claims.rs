@@ -1,6 +1,7 @@
-//! Claims of ServicePorts, and an index of those of all existing instances.
+//! ServicePort claims, and an index of the claims of all existing instances.
 //!
-//! The index tells in logarithmic time whether a claim has a rival, and finds the instances on which such a claim depends.
+//! The index tells in logarithmic time whether a claim conflicts with another, and finds the
+//! instances on which such a claim depends.
 
 use std::sync::Arc;
 
@@ -9,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{ClaimState, Port, Protocol, ProxyMode, Service};
 
-/// Claim of a ServicePort by the instances of one service that have one mode.
+/// A claim on a ServicePort by those instances of a service that share one proxy mode.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct PortClaim {
     /// Protocol of the port.
@@ -38,7 +39,8 @@ impl PortClaim {
         })
     }
 
-    /// Whether only one of the two can be routed: they are of two services for one port, or of one service with two modes.
+    /// Whether the claims conflict, so that only one can be routed: two services claim the same
+    /// port, or one service uses two modes.
     pub fn is_rival_of(&self, other: &Self) -> bool {
         match self.service == other.service {
             true => matches!((self.mode, other.mode), (Some(one), Some(other)) if one != other),
@@ -51,7 +53,7 @@ impl PortClaim {
         (self.protocol, self.port) == (other.protocol, other.port)
     }
 
-    /// Returns the lower bound of all claims of its port.
+    /// Returns the smallest possible claim for the same port, as a lower bound for range queries.
     #[must_use]
     pub fn first_of_port(&self) -> Self {
         Self {
@@ -65,13 +67,14 @@ impl PortClaim {
 /// A group of existing instances in the index.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Claimants {
-    /// Those of this service that claim any port.
+    /// The instances of this service that claim any port.
     OfService(String),
-    /// Those of this service that are part of a project. They claim its name, and need no ServicePort.
+    /// The instances of this service that are part of a project. They claim its name, and need no
+    /// ServicePort.
     InProject(String),
-    /// Those that hold this port, or act for its holder.
+    /// The instances that hold this port, or use it while its holder is away.
     Holding(Protocol, u16),
-    /// Those that wait for this port.
+    /// The instances that wait for this port.
     Waiting(Protocol, u16),
 }
 
@@ -81,7 +84,7 @@ type InstanceKey = Arc<(String, String)>;
 /// The claims of all existing instances.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct ClaimIndex {
-    /// Numbers of ports, by claim and by mode of a service.
+    /// Reference counts of ports: by claim, and by service and mode.
     claims: RedBlackTreeMapSync<PortClaim, usize>,
     modes: RedBlackTreeMapSync<(String, ProxyMode), usize>,
     claimants: RedBlackTreeSetSync<(Claimants, InstanceKey)>,
@@ -138,11 +141,11 @@ impl ClaimIndex {
         entries.map(|(_, key)| &**key)
     }
 
-    /// Whether an existing instance has a rival claim, of any state.
+    /// Whether an existing instance has a conflicting claim, in any state.
     pub(crate) fn has_rival(&self, claim: &PortClaim) -> bool {
         let claims = self.claims.range(claim.first_of_port()..);
         let mut of_port = claims.take_while(|(other, _)| other.has_port_of(claim));
-        // The default mode is the first one.
+        // The default mode sorts first, so the range starts there.
         let modes = self
             .modes
             .range((claim.service.clone(), ProxyMode::default())..);

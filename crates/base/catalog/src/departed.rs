@@ -20,26 +20,26 @@ pub(crate) const DEPARTED_MAX: usize = 256;
 /// Maximum instances of one entry.
 const INSTANCES_MAX: usize = 1024;
 
-/// The way in which a host has ceased to be a member.
+/// How a host stopped being a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Departure {
-    /// It stopped answering.
+    /// The host stopped responding.
     Dead,
-    /// It announced its leave, or an operator declared it gone for good.
+    /// The host announced that it was leaving, or an operator declared it permanently gone.
     Left,
 }
 
 /// A former member. Its JSON form is stored, and sent to other agents: keys are added, never changed.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct DepartedHost {
-    /// Its name.
+    /// The host's name.
     pub name: String,
-    /// Its last gossip address.
+    /// The host's last gossip address.
     pub address: SocketAddr,
-    /// The program that it ran, if that is known.
+    /// The software that the host ran, if known.
     pub kind: Option<MemberKind>,
-    /// Whether it died or left.
+    /// Whether the host died or left.
     pub departure: Departure,
     /// Time at which the departure was noticed.
     pub since: Timestamp,
@@ -50,7 +50,7 @@ pub struct DepartedHost {
     pub instances: Vec<Arc<Service>>,
 }
 
-/// Skips invalid records: the death of their host matters more.
+/// Deserializes instance records, skipping invalid ones: knowing of the host's death matters more.
 fn records<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<Arc<Service>>, D::Error> {
     let texts = Vec::<Box<RawValue>>::deserialize(deserializer)?;
     let records = texts.iter();
@@ -64,10 +64,10 @@ impl DepartedHost {
         self.departure == Departure::Dead
     }
 
-    /// Whether this entry is later news of the host than `other`.
+    /// Whether this entry has newer information about the host than `other`.
     ///
-    /// A death counts from the last contact, not from the time at which it was noticed: an agent that is cut off declares
-    /// hosts dead that have left in order meanwhile.
+    /// A death counts from the last contact, not from when it was noticed: an agent that is cut off
+    /// declares hosts dead that have meanwhile left cleanly.
     pub fn supersedes(&self, other: &Self) -> bool {
         self.rank() > other.rank()
     }
@@ -96,7 +96,8 @@ impl DepartedHost {
         found.is_ok()
     }
 
-    /// Establishes what readers expect of the instances, whoever has made the entry.
+    /// Enforces the invariants of `instances`, whoever created the entry: only tombstones of this
+    /// dead host, limited in number, sorted and unique by ID.
     pub(crate) fn normalise(&mut self) {
         let (name, is_dead) = (&self.name, self.is_dead());
         let instances = &mut self.instances;

@@ -3,8 +3,8 @@
 //!
 //! Each record falls into one of [`BUCKETS`] buckets by its identity; a bucket is the exclusive-or
 //! of its records' hashes. Tombstones are not summarised, whether received or derived by this host:
-//! a host that still holds a buried record as alive differs in that bucket, offers the record, and
-//! is answered with the tombstone. So hosts can forget tombstones at different times without a
+//! a host that still holds a deleted record as alive differs in that bucket, offers the record, and
+//! gets the tombstone in response. So hosts can forget tombstones at different times without a
 //! difference. The hash is XXH3 (64 bits, no seed) over explicit bytes: it must be the same in all
 //! versions and on all machines.
 
@@ -37,8 +37,8 @@ impl IdentityHash {
         (self.0 % BUCKETS as u64) as usize
     }
 
-    /// Hash of this record's status and stamp; never 0, which stands for "not summarised".
-    /// `updated` is `None` for records that get a new stamp with every refresh.
+    /// Hash of this record's status and timestamp; never 0, which stands for "not summarised".
+    /// `updated` is `None` for records that get a new timestamp with every refresh.
     pub(crate) fn state_hash(self, status: Status, updated: Option<Timestamp>) -> u64 {
         let mut bytes = [0; 25];
         bytes[..8].copy_from_slice(&self.0.to_le_bytes());
@@ -93,12 +93,12 @@ impl Digest {
         self.pages.iter().flat_map(|page| **page)
     }
 
-    /// The buckets, little-endian.
+    /// Encodes the buckets as little-endian numbers.
     pub fn to_bytes(&self) -> Vec<u8> {
         self.buckets().flat_map(u64::to_le_bytes).collect()
     }
 
-    /// Returns `None` unless there are [`DIGEST_BYTES`].
+    /// Decodes a digest. Returns `None` unless the input is exactly [`DIGEST_BYTES`] long.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let mut digest = Self::default();
         let (chunks, rest) = bytes.as_chunks::<8>();
@@ -128,7 +128,7 @@ pub fn bucket_of(record: &Service) -> usize {
     IdentityHash::of(&record.hostname, &record.id).bucket()
 }
 
-/// Hash of all fields of a record except status and stamp, the same in all versions and on all
+/// Hash of all fields of a record except status and timestamp, the same in all versions and on all
 /// machines.
 pub fn content_hash(record: &Service) -> u64 {
     let Service {
@@ -168,7 +168,7 @@ pub fn content_hash(record: &Service) -> u64 {
     hash.update(&[u8::from(ports.is_some())]);
     hash.update(&created.as_unix_nanos().to_le_bytes());
     hash.update(weight.as_slice());
-    // Nothing without a preference: agents that do not know this field have the same hash then.
+    // An unset locality adds nothing, so agents that do not know this field compute the same hash.
     if let Some(locality) = locality {
         hash.update(locality.as_str().as_bytes());
     }
@@ -190,7 +190,7 @@ pub fn encode_buckets(buckets: &Buckets) -> [u8; BUCKETS_BYTES] {
     bitmap
 }
 
-/// Decodes a set of buckets. Returns `None` unless there are [`BUCKETS_BYTES`].
+/// Decodes a set of buckets. Returns `None` unless the input is exactly [`BUCKETS_BYTES`] long.
 pub fn decode_buckets(bitmap: &[u8]) -> Option<Buckets> {
     let is_set = |bucket: &usize| bitmap[bucket / 8] & (1 << (bucket % 8)) != 0;
     (bitmap.len() == BUCKETS_BYTES).then(|| (0..BUCKETS).filter(is_set).collect())

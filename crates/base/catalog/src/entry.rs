@@ -1,7 +1,8 @@
 //! Stored record of an instance with its derived view, and the expiry rules.
 //!
-//! A record that needs refreshes expires by the time of its last receipt, not by the clock of its origin: after 80 s,
-//! or 10 min for a draining instance. Stamps more than 10 min in the future are rejected.
+//! A record that needs refreshes expires by the time of its last receipt, not by the clock of its
+//! origin: after 80 s, or 10 min for a draining instance. Timestamps more than 10 min in the future
+//! are rejected.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,9 +31,9 @@ pub(crate) enum Presence {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Validity {
     Valid,
-    /// It was not refreshed in time.
+    /// The record was not refreshed in time.
     Overdue,
-    /// Its host has returned with a new agent, which has not repeated it yet.
+    /// The record's host has returned with a new agent, which has not re-announced it yet.
     Doubted,
 }
 
@@ -42,13 +43,14 @@ pub(crate) enum Validity {
 pub(crate) struct RecordEntry {
     /// Record as its origin wrote it.
     pub(crate) record: Arc<Service>,
-    /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue, one of unknown status
-    /// while it is doubted, and one without ports when the host has too many.
+    /// Record that readers see instead: a tombstone when the host is down or a refresh is overdue,
+    /// one of unknown status while it is unverified, and one without ports when the host has too
+    /// many.
     derived: Option<Arc<Service>>,
 }
 
 impl RecordEntry {
-    /// Entry that replaces `before`.
+    /// Creates the entry that replaces `before`.
     pub(crate) fn new(
         record: Arc<Service>,
         presence: Presence,
@@ -64,7 +66,7 @@ impl RecordEntry {
         Self::shown_as(record, status, hides_ports, before)
     }
 
-    /// The same entry with or without ports for readers.
+    /// Returns a copy of this entry whose ports are hidden from readers, or shown again.
     pub(crate) fn with_ports_hidden(&self, hides_ports: bool) -> Self {
         let status = self.visible().status;
         Self::shown_as(self.record.clone(), status, hides_ports, None)
@@ -84,7 +86,7 @@ impl RecordEntry {
         if hides_ports {
             visible.ports = Some(Vec::new());
         }
-        // Snapshots find their differences by allocations.
+        // Reuse an equal previous value: snapshots are diffed by pointer.
         let derived = match before.map(Self::visible) {
             Some(previous) if **previous == visible => previous.clone(),
             _ => Arc::new(visible),

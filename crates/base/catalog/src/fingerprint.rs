@@ -1,4 +1,4 @@
-//! Name of a host's public key.
+//! Fingerprint of a host's public key.
 
 use std::{fmt, str::FromStr};
 

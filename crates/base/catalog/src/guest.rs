@@ -1,4 +1,4 @@
-//! Rights of a guest: a machine that uses services through tunnels, and is no member.
+//! Access rights of a guest: a machine that uses services through tunnels without being a member.
 
 use std::fmt;
 
@@ -6,24 +6,25 @@ use serde::{Deserialize, Serialize};
 
 use crate::Service;
 
-/// The services that a guest sees and reaches: names of services and of projects. Without a name, it is all of them.
+/// The services that a guest can see and reach, as names of services and projects. An empty list
+/// means all.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Scope(pub Vec<String>);
 
 impl Scope {
-    /// Whether it has this instance.
+    /// Whether the scope includes this instance.
     pub fn allows(&self, instance: &Service) -> bool {
         self.allows_name(&instance.name, instance.project().is_some())
     }
 
-    /// Whether it has the instances of this name. The name alone does not tell a project: a container without `ServiceName` is
-    /// named after its image, such as `grafana/loki`.
+    /// Whether the scope includes the instances of this service. The name alone does not identify a
+    /// project: a container without `ServiceName` is named after its image, such as `grafana/loki`.
     pub fn allows_name(&self, service: &str, is_in_project: bool) -> bool {
         let project = service.rsplit_once('/').filter(|_| is_in_project);
         self.names(service) || project.is_some_and(|(project, _)| self.names(project))
     }
 
-    /// Whether it has everything, or this very name of a service or project.
+    /// Whether the scope is unrestricted, or lists exactly this service or project name.
     pub fn names(&self, name: &str) -> bool {
         self.0.is_empty() || self.0.iter().any(|own| own == name)
     }

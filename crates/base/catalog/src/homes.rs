@@ -1,11 +1,12 @@
-//! The home of a service: the host whose volume has its data, and to which all callers go.
+//! The home of a service: the host whose volume has its data, and to which all callers are routed.
 //!
-//! A home is a recorded decision. Each decision has a generation above all that its host knew, and the highest one applies.
-//! So it depends on no clock and on no container. Merging is commutative, associative and idempotent, and hosts that have
-//! exchanged their tables agree.
+//! A home is a recorded decision. Each decision has a higher generation than all that its host
+//! knew, and the highest one applies, so homes depend on no clock and no container. Merging is
+//! commutative, associative and idempotent, so hosts that have exchanged their tables agree.
 //!
-//! A decision marks those that it knew as replaced. One that has lost without that mark was made in a partition, and its
-//! host may have taken writes: it is a *rival* until the next decision.
+//! A decision marks the decisions that it knew of as replaced. One that lost without that mark was
+//! made during a partition, and its host may have accepted writes: it counts as *conflicting* until
+//! the next decision.
 
 use std::{cmp::Reverse, collections::BTreeMap};
 
@@ -48,11 +49,11 @@ pub enum HomeReason {
 /// One decision on the home of a service.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HomeDecision {
-    /// Its place in the order of decisions, from 1.
+    /// Position in the order of decisions, starting at 1.
     pub generation: u64,
     /// The home; `None` if an operator has made the cluster forget it.
     pub host: Option<String>,
-    /// Its occasion.
+    /// Why the decision was made.
     pub reason: HomeReason,
     /// Time on the deciding host. For display only.
     pub since: Timestamp,
@@ -75,7 +76,7 @@ pub struct Home(Vec<HomeDecision>);
 #[serde(from = "BTreeMap<String, Vec<HomeDecision>>")]
 pub struct Homes(BTreeMap<String, Home>);
 
-/// The situation in which a host decides.
+/// Metadata recorded with a home decision: who made it, why and when.
 #[derive(Debug, Clone, Copy)]
 pub struct Occasion<'a> {
     /// See [`HomeDecision::by`].
@@ -88,7 +89,7 @@ pub struct Occasion<'a> {
     pub members: usize,
 }
 
-/// A decision that the table cannot hold.
+/// Why a decision cannot be recorded in the table.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum HomeError {
     /// The table is full.
@@ -120,7 +121,7 @@ impl HomeReason {
 }
 
 impl HomeDecision {
-    /// Its reason and origin, for operators.
+    /// Describes the reason for the decision and who made it, for operators.
     pub fn describe(&self) -> String {
         let reason = match self.host {
             Some(_) => self.reason.explanation(),
@@ -132,7 +133,8 @@ impl HomeDecision {
         }
     }
 
-    /// Hosts that choose the same home in the same generation have made one decision.
+    /// Whether both are the same decision: the same home in the same generation, even if made by
+    /// different hosts.
     fn is_same(&self, other: &Self) -> bool {
         (self.generation, &self.host) == (other.generation, &other.host)
     }
@@ -148,7 +150,7 @@ impl HomeDecision {
     }
 
     fn absorb(&mut self, same: &Self) {
-        // One of the two applies as a whole, so that the rank is that of a real decision.
+        // Keep one of the two as a whole, so that the rank is that of a real decision.
         let order = |one: &Self| (one.rank(), one.reason, Reverse(one.since), one.by.clone());
         let is_replaced = self.is_replaced || same.is_replaced;
         if order(same) > order(self) {
@@ -174,7 +176,8 @@ impl Home {
         self.decision().host.as_deref()
     }
 
-    /// Other hosts that were chosen without knowledge of the valid decision.
+    /// Other hosts that were made the home by conflicting decisions, without knowledge of the
+    /// current one.
     pub fn rivals(&self) -> Vec<&str> {
         self.other_hosts(|decision| !decision.is_replaced)
     }
@@ -239,7 +242,8 @@ impl Homes {
             .filter_map(|(service, home)| Some((service, home.host()?)))
     }
 
-    /// Whether an instance has a volume of its own, away from the home of its service.
+    /// Whether an instance must not get traffic because it has its own volume but is not on its
+    /// service's home.
     pub fn excludes(&self, instance: &Service) -> bool {
         instance.traits.needs_home()
             && self
@@ -255,9 +259,9 @@ impl Homes {
         homes
     }
 
-    /// A hash by which two agents see that their tables are equal.
+    /// Returns a hash with which two agents can check that their tables are equal.
     pub fn digest(&self) -> u64 {
-        // Otherwise the table of an agent before 0.6.0 would differ for ever.
+        // Exclude `by`: agents before 0.6.0 drop it, so their tables would differ forever.
         let mut common = self.clone();
         for decision in common.0.values_mut().flat_map(|home| &mut home.0) {
             decision.by.clear();
@@ -301,7 +305,7 @@ impl Homes {
         self.add(service, &decisions)
     }
 
-    /// Adds the decisions of another host, as far as there is room.
+    /// Merges the decisions of another host, as far as they fit into the table.
     pub fn merge(&mut self, other: &Self) {
         for (service, home) in other.iter() {
             // The agent reports a full table when it sees a service without a home.
@@ -309,8 +313,9 @@ impl Homes {
         }
     }
 
-    /// The same for a host that comes from another cluster. Its generations mean nothing in this one, so its decisions for a
-    /// service of the same name are dropped, unless both clusters have one in common.
+    /// Like [`Self::merge`], for a host that comes from another cluster. Its generations mean
+    /// nothing in this cluster, so its decisions for a service of the same name are dropped, unless
+    /// both clusters share a decision.
     pub fn adopt(&mut self, cluster: &Self) {
         self.0.retain(|service, own| {
             let theirs = cluster.get(service);
@@ -327,7 +332,8 @@ impl Homes {
         let mut home = Home(Vec::new());
         home.merge(decisions);
         if self.0.len() >= HOMES_MAX {
-            // A forgotten home makes room, but not for another one: hosts would trade them without end.
+            // Evict a forgotten home, but not in favour of another forgotten one: hosts would swap
+            // them forever.
             let forgotten = self.iter().find(|(_, other)| other.host().is_none());
             let forgotten = forgotten.filter(|_| home.host().is_some());
             let name = forgotten.ok_or(HomeError::Full)?.0.to_owned();
@@ -338,7 +344,7 @@ impl Homes {
     }
 }
 
-/// Establishes order and bounds for a table from a file or a peer.
+/// Sorts and bounds a table read from a file or a peer.
 impl From<BTreeMap<String, Vec<HomeDecision>>> for Homes {
     fn from(table: BTreeMap<String, Vec<HomeDecision>>) -> Self {
         let mut homes = Self::default();

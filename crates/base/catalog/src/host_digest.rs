@@ -1,8 +1,9 @@
-//! Summary of the records of each host, one number per host. Two agents with many different records compare outlines
-//! to select the hosts for which to exchange records.
+//! Summary of the records of each host, one number per host. Two agents with many different records
+//! compare these per-host digests to select the hosts for which to exchange records.
 //!
-//! Unlike the digest, the summaries do not depend on which hosts are considered alive: after a network partition,
-//! hosts that considered each other dead still hold each other's records and need not send them.
+//! Unlike the digest, the summaries do not depend on which hosts are considered alive: after a
+//! network partition, hosts that considered each other dead still hold each other's records and
+//! need not send them.
 
 use std::collections::HashMap;
 use std::sync::Arc;
@@ -11,10 +12,10 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use crate::{HostRecords, Service, Snapshot, Upkeep, digest::IdentityHash};
 
-/// Size of one host in an encoded outline, in bytes.
+/// Size of one host's entry in an encoded [`Outline`], in bytes.
 pub const OUTLINE_HOST_BYTES: usize = 16;
 
-/// Flag in a host's root: its records are hashed with their stamps.
+/// Flag in a host's root: its records are hashed with their timestamps.
 const STAMPED: u64 = 1;
 /// Flag in a host's root: the host is considered dead.
 const DOWN: u64 = 2;
@@ -24,7 +25,7 @@ const FLAGS: u64 = STAMPED | DOWN;
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HostDigest {
     stamped: u64,
-    /// For hosts that set a new stamp with every refresh.
+    /// Hash without timestamps, for hosts that set a new timestamp with every refresh.
     unstamped: u64,
 }
 
@@ -54,20 +55,20 @@ impl HostDigest {
     }
 }
 
-/// Identifies a host in an outline, the same in all versions and on all machines.
+/// Identifies a host in an [`Outline`]. The hash is the same in all versions and on all machines.
 fn host_hash(name: &str) -> u64 {
     xxh3_64(name.as_bytes())
 }
 
-/// Outline of a snapshot; see the module documentation.
+/// One digest per host of a snapshot; see the module documentation.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outline {
-    /// Root with flags, by number of the host.
+    /// Each host's root hash with flags, keyed by the hash of its name.
     hosts: HashMap<u64, u64>,
 }
 
 impl Outline {
-    /// Number and root of each host, little-endian.
+    /// Encodes each host's name hash and root, little-endian.
     pub fn to_bytes(&self) -> Vec<u8> {
         let mut hosts: Vec<_> = self.hosts.iter().collect();
         hosts.sort_unstable();
@@ -78,7 +79,7 @@ impl Outline {
             .collect()
     }
 
-    /// Returns `None` when the last host is truncated.
+    /// Decodes the digests. Returns `None` if the last entry is truncated.
     pub fn from_bytes(bytes: &[u8]) -> Option<Self> {
         let (hosts, rest) = bytes.as_chunks::<OUTLINE_HOST_BYTES>();
         let word = |bytes: &[u8]| {
@@ -93,17 +94,17 @@ impl Outline {
     }
 }
 
-/// Result of comparing a peer's outline with the local records.
+/// Result of comparing a peer's per-host digests with the local records.
 #[derive(Debug, Default)]
 pub struct OutlineComparison {
     /// Live records that the peer lacks or has in another version.
     pub offered: Vec<Arc<Service>>,
-    /// Hosts, by number, for which the peer has other or additional records.
+    /// Name hashes of the hosts for which the peer has different or additional records.
     pub wanted: Vec<u64>,
 }
 
 impl Snapshot {
-    /// Summary of the records of each host.
+    /// Returns the digest of each host's records.
     pub fn outline(&self) -> Outline {
         let hosts = self.hosts.values().filter_map(|host| {
             let root = host.digest.root_for(0) | host.digest.root_for(STAMPED);
@@ -127,8 +128,9 @@ impl Snapshot {
         }
     }
 
-    /// Selects the records to send to the peer with this outline, and the hosts for which to request records. A side
-    /// that considers a host dead sends no records of it, so none are requested from it.
+    /// Selects the records to send to the peer with these per-host digests, and the hosts for which
+    /// to request records. A side that considers a host dead sends no records of it, so none are
+    /// requested from it.
     pub fn compare(&self, theirs: &Outline) -> OutlineComparison {
         let mut comparison = OutlineComparison::default();
         let mut unseen = theirs.hosts.clone();
@@ -143,7 +145,7 @@ impl Snapshot {
                     comparison.wanted.push(host_hash);
                 }
             }
-            // Without any records if the host is considered dead.
+            // Adds nothing if the host is considered dead.
             comparison.offered.extend(host.live().cloned());
         }
         let missing = unseen.into_iter().filter(|(_, root)| root & DOWN == 0);
@@ -152,7 +154,7 @@ impl Snapshot {
         comparison
     }
 
-    /// The live records of the hosts with these numbers, ordered by host and ID.
+    /// The live records of the hosts with these name hashes, ordered by host and ID.
     pub fn records_of_hosts(
         &self,
         mut host_hashes: Vec<u64>,

@@ -1,23 +1,25 @@
-//! Limits for the instances and ports of one host, and the count of them.
+//! Per-host limits on instances and ports, and the counts to check them.
 //!
-//! Routes, listeners and documents grow with the ports that readers see. So readers see the largest instances of a host
-//! without their ports, until the others are within the limit. The records stay as their origin wrote them: digests agree
-//! with hosts that know no limit, and the ports return without an exchange when there is room.
+//! Routes, listeners and API responses grow with the ports that readers see. So a host's largest
+//! instances are shown without their ports until the rest are within the limit. The records stay as
+//! their origin wrote them: digests still match those of hosts that enforce no limit, and the ports
+//! return without an exchange once there is capacity.
 //!
-//! Records beyond the limit of instances are not kept. Those with the lowest IDs stay.
+//! Records beyond the instance limit are dropped. Those with the lowest IDs stay.
 //!
-//! Neither choice depends on the order of arrival, so all hosts make the same one.
+//! Neither rule depends on the order of arrival, so all hosts reach the same result.
 
 use std::sync::Arc;
 
 use crate::{Service, Timestamp};
 
-/// Maximum instances of one host. A static file of the maximum size can replace another one within it.
+/// Maximum number of instances on one host. Large enough for one static file of the maximum size to
+/// replace another.
 pub const HOST_INSTANCES_MAX: usize = 25_000;
 /// Maximum ports of all instances of one host.
 pub const HOST_PORTS_MAX: usize = 32_768;
 
-/// Numbers of the existing instances of a host, and of their ports.
+/// The number of existing instances on a host, and of their ports.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Load {
     /// Number of instances.
@@ -39,12 +41,12 @@ impl Load {
         self.ports -= ports;
     }
 
-    /// Whether there is no room for another instance.
+    /// Whether the instance limit is reached.
     pub fn is_full(self) -> bool {
         self.instances >= HOST_INSTANCES_MAX
     }
 
-    /// Whether the ports are within the limit, with this many more.
+    /// Whether this many more ports fit within the limit.
     pub fn has_room_for(self, ports: usize) -> bool {
         self.ports + ports <= HOST_PORTS_MAX
     }

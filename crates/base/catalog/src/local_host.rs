@@ -1,4 +1,4 @@
-//! Facts about the host of this process on which its routes depend.
+//! Local state of the host that this process runs on, as far as its routes depend on it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use crate::{
     TunnelKey, TunnelTrust,
 };
 
-/// The host of this process.
+/// The addresses, ports, keys and containers of the local host, as inputs for deriving routes.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalHost {
     /// Address in the cluster, if known.
@@ -21,15 +21,17 @@ pub struct LocalHost {
     /// Ports at `address` that this host reaches at a loopback address instead: the static file has them under one of the
     /// `own_names`, and their servers may admit local clients only from there.
     pub loopback_ports: BTreeMap<(Protocol, u16), IpAddr>,
-    /// Address of the services, which every host has for itself.
+    /// The bind address, at which each host serves the ServicePorts locally.
     pub bind: Option<IpAddr>,
     /// Addresses of bridges inside this host. Other hosts may have the same.
     pub inner: BTreeSet<IpAddr>,
     /// Ports that containers of this host publish, those of stopped ones included, which need them to start.
     pub published: BTreeSet<(Protocol, u16)>,
-    /// Whether the engine has yet to name these ports. Earlier routes would give them to HAProxy or Envoy.
+    /// Whether the Docker daemon has yet to list the published ports. Routes derived before that
+    /// would give them to HAProxy or Envoy.
     pub awaits_published: bool,
-    /// ServicePorts of a container that is about to start and may publish their numbers, until that is known.
+    /// ServicePorts of a container that is about to start and might publish the same port numbers,
+    /// until it is known whether it does.
     pub expected: BTreeSet<u16>,
     /// Whether packets to a port of the bind address can be redirected to another port.
     pub can_redirect: bool,
@@ -43,35 +45,40 @@ pub struct LocalHost {
     pub has_other_proxy: bool,
     /// Keys for tunnels, one for each valid gossip key and in their order.
     pub tunnel_keys: Vec<TunnelKey>,
-    /// Its identity in tunnels, and the peers that it refuses.
+    /// This host's identity in tunnels, and the peers that it rejects.
     pub tunnel_trust: TunnelTrust,
-    /// Whether it connects to other hosts only through tunnels: `SIDECAR_PRIVATE`.
+    /// Whether this host connects to other hosts only through tunnels (`SIDECAR_PRIVATE`).
     pub is_private: bool,
     /// Containers with private ports, by the ID of their instances.
     pub containers: BTreeMap<String, PrivateContainer>,
     /// Addresses that this host announces for the DNS names in its static file, by lower-case name.
     pub static_addresses: BTreeMap<String, IpAddr>,
-    /// Those of these names that are the host's own, and resolve to a loopback address.
+    /// The names in `static_addresses` that are this host's own and resolve to a loopback address.
     pub own_names: BTreeSet<String>,
-    /// Unhealthy instances with such DNS names that have failed their latest check: by ID, the addresses that they had then.
+    /// Unhealthy static instances with DNS names that failed their latest check: the addresses that
+    /// they had at that time, by instance ID.
     pub failing_targets: BTreeMap<String, Vec<IpAddr>>,
-    /// Services that Compose runs here without the file of `sidecar compose`, as `PROJECT/SERVICE`.
+    /// Services that Compose runs on this host without the override file of `sidecar compose`, as
+    /// `PROJECT/SERVICE`.
     pub unshared_services: BTreeSet<String>,
     /// The homes of services with data, as far as this host knows them.
     pub homes: Arc<Homes>,
-    /// Whether the agent has just started, and has not asked the members for later homes yet.
+    /// Whether the agent has just started, and has not asked the members for newer homes yet.
     pub awaits_homes: bool,
-    /// Containers of its projects that may need an operator. Their services are not in `unshared_services`.
+    /// Containers of this host's projects that may need an operator's attention. Their services are
+    /// not in `unshared_services`.
     pub projects: LocalProjects,
 }
 
 impl LocalHost {
-    /// Returns whether every host may have this address for itself.
+    /// Whether this address is only meaningful on this host (the bind address or a bridge), so that
+    /// other hosts may use it too.
     pub fn is_inner(&self, ip: IpAddr) -> bool {
         self.address != Some(ip) && (self.bind == Some(ip) || self.inner.contains(&ip))
     }
 
-    /// Returns whether this is its address in the cluster, or the one that takes its place behind NAT.
+    /// Whether `ip` is this host's address in the cluster, or the interface address that replaces
+    /// it behind NAT.
     pub fn is_own(&self, ip: IpAddr) -> bool {
         self.address == Some(ip) || self.local_ports.values().any(|local| *local == ip)
     }
@@ -87,8 +94,8 @@ impl LocalHost {
         local.map_or(announced, |ip| SocketAddr::new(*ip, announced.port()))
     }
 
-    /// Returns the residence of the container behind a port of one of this host's instances; `None` for a port of the
-    /// host itself.
+    /// Returns the evidence that the container behind a local instance's port still owns its
+    /// address; `None` for a port of the host itself.
     pub fn residence(&self, service: &Service, port: &Port) -> Option<Residence> {
         let ip = Service::address_of(port).filter(|ip| port.is_private() && !ip.is_loopback())?;
         let container = self.containers.get(&service.id);
@@ -96,7 +103,8 @@ impl LocalHost {
         Some(container.map_or(Residence::Unknown, |container| container.residence))
     }
 
-    /// The namespaces in which connections must start, by the address in the records of their containers.
+    /// The network namespaces from which connections must be opened, by their containers' announced
+    /// address.
     pub fn namespaces(&self) -> impl Iterator<Item = (IpAddr, Namespace)> {
         let containers = self.containers.values();
         containers.filter_map(|container| Some((container.ip, container.namespace?)))

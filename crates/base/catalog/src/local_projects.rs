@@ -2,14 +2,15 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-/// The containers of this host that may need an operator.
+/// This host's Compose containers that may need an operator's attention.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct LocalProjects {
-    /// Running containers that this host's choice of services does not cover, by `PROJECT/SERVICE`.
+    /// Running containers that this host's placement does not cover, by `PROJECT/SERVICE`.
     pub uncovered: BTreeMap<String, Uncovered>,
     /// Services for which a stand-in may still wait, by `PROJECT/SERVICE`, each with all known services of its project.
     pub awaited: BTreeMap<String, BTreeSet<String>>,
-    /// Those of them whose stand-in has never been healthy, so that Compose does not start their dependents.
+    /// The services in `awaited` whose stand-in has never been healthy, so that Compose does not
+    /// start their dependents.
     pub blocking: BTreeSet<String>,
     /// Services with a running stand-in, by `PROJECT/SERVICE`.
     pub stand_ins: BTreeSet<String>,
@@ -19,28 +20,30 @@ pub struct LocalProjects {
     pub direct: BTreeMap<String, Vec<String>>,
 }
 
-/// A container that this host's choice does not cover.
+/// A running container that this host's placement does not cover.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Uncovered {
-    /// Its name.
+    /// The container's name.
     pub container: String,
-    /// Whether it may store data.
+    /// Whether the container may store data.
     pub has_data: bool,
-    /// The place of its service in the choice.
+    /// How the container's service relates to the placement.
     pub coverage: Coverage,
 }
 
-/// The place of a service in a host's choice. Except for a tool, its container was started without the override file.
+/// How a service relates to a host's placement. Except for `Tool`, its container was started
+/// without the override file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Coverage {
-    /// It is meant to run here.
+    /// The service is placed on this host.
     Chosen,
-    /// It is meant for other hosts.
+    /// The service is placed on other hosts.
     LeftOut,
-    /// The choice does not know it, or only other containers show that there is a choice.
+    /// The placement does not know the service, or only other containers show that a placement
+    /// exists.
     Unknown,
-    /// It is in a profile, and meant for `docker compose run`.
+    /// The service is in a Compose profile, and meant for `docker compose run`.
     Tool,
-    /// The project had a choice earlier, which may have been ended on purpose.
+    /// The project used to have a placement, which may have been removed on purpose.
     FormerChoice,
 }

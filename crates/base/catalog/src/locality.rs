@@ -1,6 +1,6 @@
-//! Places of hosts, and the preference of a service for near instances.
+//! Zones and regions of hosts, and a service's preference for nearby instances.
 
-/// Place of a host. An empty name is unknown, and equals no other.
+/// Zone and region of a host. An empty name means unknown, and matches no other.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Locality {
     /// Availability zone, such as `eu-west-1a`.
@@ -22,12 +22,12 @@ impl Locality {
     }
 }
 
-/// Instances that clients of a service prefer.
+/// Which instances the clients of a service prefer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum LocalityPolicy {
-    /// Those on the same host, then those in the same zone, then in the same region.
+    /// Instances on the same host, then in the same zone, then in the same region.
     Host,
-    /// Those in the same zone, then those in the same region.
+    /// Instances in the same zone, then in the same region.
     Zone,
 }
 

@@ -1,8 +1,8 @@
-//! The programs that take part in gossip.
+//! The kinds of software that take part in gossip.
 
 use serde::{Deserialize, Serialize};
 
-/// Program that a member runs.
+/// The software that a member runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum MemberKind {
@@ -10,11 +10,11 @@ pub enum MemberKind {
     Ours,
     /// Go Sidecar: it drops records that are not refreshed, and does not support digests.
     Go,
-    /// Another program, for example Serf: it has no records and accepts none.
+    /// Other software, for example Serf: it has no records and accepts none.
     Foreign,
 }
 
-/// Rule that keeps the records of a host valid.
+/// What keeps a host's records from expiring.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Upkeep {
     /// Membership: records are valid as long as their host is a member. Applies to agents of this implementation.
@@ -25,7 +25,7 @@ pub enum Upkeep {
 }
 
 impl MemberKind {
-    /// Condition for the validity of this member's records.
+    /// Returns what keeps this member's records from expiring.
     pub fn upkeep(self) -> Upkeep {
         match self {
             Self::Ours => Upkeep::Membership,

@@ -1,21 +1,24 @@
 //! Port of an instance.
 //!
-//! Programs that do not know private ports must never connect to one, so documents of the API list them under a key of
-//! their own, `PrivatePorts`. That is not enough for gossip: older agents pass records on without unknown keys, and digests
-//! would not show the loss. So a port with a tunnel travels in `Ports`, without a ServicePort and with a type that every
-//! version keeps and none routes: `tunnel-tcp-9500`. Go Sidecar leaves out an instance with more `Ports` than the others of
-//! its service, but it has no keys: in its clusters, private ports have no tunnel and stay in `PrivatePorts`.
+//! Clients that do not know private ports must never connect to one, so API responses list them
+//! under a key of their own, `PrivatePorts`. That is not enough for gossip: older agents pass
+//! records on without unknown keys, and digests would not show the loss. So a port with a tunnel
+//! travels in `Ports`, without a ServicePort and with a type that every version keeps and none
+//! routes: `tunnel-tcp-9500`. Go Sidecar leaves out an instance with more `Ports` than the others
+//! of its service, but it has no gossip keys: in its clusters, private ports have no tunnel and
+//! stay in `PrivatePorts`.
 //!
-//! A port that waits for its ServicePort travels in the same way, as `waiting-tcp-9500`, so that no version routes to it. The
-//! API lists it as usual, with the key `Standing`. Ports that no other service has claimed have neither form.
+//! A port that waits for its ServicePort travels in the same way, as `waiting-tcp-9500`, so that no
+//! version routes to it. The API lists it as usual, with the key `Standing`. Ports that no other
+//! service has claimed have neither form.
 
 use std::{borrow::Cow, net::IpAddr};
 
 use serde::{Deserialize, Serialize};
 
-/// Beginning of the type of a port with a tunnel, in gossip.
+/// Prefix of a tunnelled port's type in gossip.
 const TUNNEL: &str = "tunnel-";
-/// Beginning of the type of a port that waits, in gossip. It precedes [`TUNNEL`].
+/// Prefix of a waiting port's type in gossip. It comes before [`TUNNEL`].
 const WAITING: &str = "waiting-";
 
 /// Transport protocol of a port.
@@ -58,9 +61,9 @@ pub struct Port {
     pub service_port: u16,
     /// Address of the real port; empty in records of very old peers.
     pub ip: String,
-    /// Hosts that can connect to it.
+    /// How other hosts can reach the port.
     pub access: Access,
-    /// State of its claim of the ServicePort, as the origin of the record has decided it.
+    /// State of the port's ServicePort claim, as decided by the record's origin.
     pub claim_state: ClaimState,
 }
 
@@ -78,7 +81,8 @@ pub enum ClaimState {
 }
 
 impl ClaimState {
-    /// Value of the key `Standing`, which a port that holds its ServicePort does not have.
+    /// Value of the JSON key `Standing`; `None` for a port that holds its ServicePort, which omits
+    /// the key.
     pub(crate) fn name(self) -> Option<&'static str> {
         match self {
             Self::Holding => None,
@@ -95,15 +99,15 @@ impl ClaimState {
     }
 }
 
-/// Way to a port from other hosts.
+/// How other hosts can reach a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Default)]
 pub enum Access {
-    /// Every host can connect to its address.
+    /// Every host can connect to the port's address.
     #[default]
     Public,
-    /// It is private, and other hosts reach it through a tunnel.
+    /// The port is private, and other hosts reach it through a tunnel.
     Tunnel,
-    /// It is private, and its host has no key for tunnels. Such ports are the last ones of a record.
+    /// The port is private, and its host has no key for tunnels. Such ports come last in a record.
     Local,
 }
 
@@ -121,7 +125,8 @@ impl Port {
         Protocol::parse(&self.kind)
     }
 
-    /// Whether it is published in the range from which engines choose by default. The record does not tell who has chosen.
+    /// Whether the port is published in the ephemeral range from which Docker assigns ports by
+    /// default. The record does not say whether Docker or the user chose it.
     pub(crate) fn is_assigned(&self) -> bool {
         const ASSIGNED_MIN: u16 = 32_768;
         !self.is_private() && self.port >= ASSIGNED_MIN
@@ -132,7 +137,7 @@ impl Port {
         self.access != Access::Public
     }
 
-    /// Whether it is the way through a tunnel to a port that is published only at a loopback address.
+    /// Whether this is a tunnel to a port that is published only on a loopback address.
     pub fn is_tunnel_to_loopback(&self) -> bool {
         let is_loopback = || self.ip.parse().is_ok_and(|ip: IpAddr| ip.is_loopback());
         self.access == Access::Tunnel && self.service_port != 0 && is_loopback()
@@ -144,12 +149,12 @@ impl Port {
         self.is_private() && self.service_port == 0
     }
 
-    /// Whether proxies lead clients to it, by a ServicePort or by name.
+    /// Whether proxies route clients to this port, by a ServicePort or by name.
     pub fn is_offered(&self) -> bool {
         self.service_port != 0 || self.is_named()
     }
 
-    /// Returns its entry in the `Ports` of gossip, if it has one.
+    /// Returns the port's entry in the gossiped `Ports` list, if it has one.
     pub(crate) fn gossiped(&self) -> Option<Cow<'_, Self>> {
         let tunnel = match self.access {
             Access::Public if self.claim_state != ClaimState::Waiting => {

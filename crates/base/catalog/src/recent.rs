@@ -20,7 +20,7 @@ pub(crate) struct RecentChange {
 }
 
 impl RecentChange {
-    /// Prepends a change of a host with so many records to a list.
+    /// Prepends a change to the list. `records` is the number of records that the host has.
     pub(crate) fn push(
         list: &mut Option<Arc<Self>>,
         host: &Arc<str>,

@@ -1,8 +1,9 @@
-//! Identity of the containers that this host reaches at private addresses.
+//! Identifies the containers that this host reaches at private addresses.
 //!
-//! An engine gives the address of a container that has ended to the next one at once, and the agent may learn of that late
-//! or never. So a route carries more than the address: things that end no later than the container's hold of the address,
-//! and whose numbers the kernel does not reuse soon. `net::residence` tests them.
+//! Docker immediately gives the address of an exited container to the next one, and the agent may
+//! learn of that late or never. So a route carries more than the address: it names kernel objects
+//! that disappear no later than the container loses the address, and whose IDs the kernel does not
+//! reuse soon. `net::residence` checks them.
 
 use std::net::IpAddr;
 
@@ -12,26 +13,27 @@ use xxhash_rust::xxh3::xxh3_64;
 /// A container of this host with private ports.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct PrivateContainer {
-    /// Address in its record.
+    /// The address in the container's record.
     pub ip: IpAddr,
-    /// Signs that it still has this address.
+    /// Evidence that the container still has this address.
     pub residence: Residence,
-    /// Its namespace, if connections must start there.
+    /// The container's network namespace, if connections must be opened from inside it.
     pub namespace: Option<Namespace>,
 }
 
-/// Signs that an address still belongs to a container.
+/// Evidence that an address still belongs to a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Residence {
-    /// The engine has not confirmed the address. It may be that of any container.
+    /// The Docker daemon has not confirmed the address, so it may belong to any container.
     Unknown,
     /// The address is the container's while all of these exist.
     Known {
-        /// The host's end of its link, if that is on a bridge. Engines delete it before they free the address.
+        /// The host's end of the container's veth pair, if it is on a bridge. Docker deletes it
+        /// before freeing the address.
         port: Option<BridgePort>,
-        /// Its first process, if this host sees it. The port may be that of a shared network, and an engine that has crashed
-        /// may leave it behind.
+        /// PID of the container's first process, if this host can see it. Needed because the bridge
+        /// port may belong to a shared network, or be left behind by a crashed Docker daemon.
         process: Option<u32>,
     },
 }
@@ -39,22 +41,25 @@ pub enum Residence {
 /// An interface of this host that is part of a bridge.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct BridgePort {
-    /// Its index. The kernel counts these upwards in each network namespace.
+    /// The interface index. The kernel assigns these in increasing order within each network
+    /// namespace.
     pub index: u32,
-    /// Tells it from the interface with this index in a later namespace.
+    /// Hash of the name, which distinguishes the interface from one with the same index in a later
+    /// namespace.
     name_hash: u64,
-    /// Index of its bridge.
+    /// Interface index of the bridge.
     pub bridge: u32,
 }
 
 /// Network namespace of a container.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Namespace {
-    /// A process in it.
+    /// PID of a process in the namespace.
     pub process: u32,
-    /// Its inode, which tells it from the namespace of a later process with the same ID.
+    /// The namespace's inode, which distinguishes it from that of a later process with the same
+    /// PID.
     pub inode: u64,
-    /// Address of the container inside it.
+    /// The container's address inside the namespace.
     pub ip: IpAddr,
 }
 

@@ -1,8 +1,8 @@
 //! Instance of a service, as its origin announces it: the unit of gossip.
 //!
-//! Weight and locality are separate fields that are present only if the owner sets them, so that all other fields stay as
-//! Go Sidecar writes them. Go Sidecar drops them from records that it passes on; of two records with the same stamp, the
-//! one with these fields wins.
+//! Weight and locality are separate fields that are present only if the owner sets them, so that
+//! all other fields stay as Go Sidecar writes them. Go Sidecar drops them from records that it
+//! passes on; of two records with the same timestamp, the one with these fields wins.
 
 use std::{fmt, net::IpAddr};
 
@@ -106,13 +106,13 @@ pub struct Service {
     pub name: String,
     /// Image reference, or free text.
     pub image: String,
-    /// Creation of the container.
+    /// When the container was created.
     pub created: Timestamp,
     /// Name of the owning host, equal to that host's node name in gossip.
     pub hostname: String,
     /// Ports; `None` is the wire's `null`, which differs from an empty list only there.
     pub ports: Option<Vec<Port>>,
-    /// Version stamp of this record, from its origin's clock. The newest wins.
+    /// Version of this record: a timestamp from its origin's clock. The newest wins.
     pub updated: Timestamp,
     /// Proxy mode as written; see [`Service::mode`].
     pub proxy_mode: String,
@@ -124,7 +124,7 @@ pub struct Service {
     /// Preference of the service's clients for near instances. Like the weight, Go Sidecar neither writes nor forwards
     /// it.
     pub locality: Option<LocalityPolicy>,
-    /// Further properties, which all versions pass on.
+    /// Tags with further properties, which all agent versions relay unchanged.
     pub traits: Traits,
 }
 
@@ -175,7 +175,8 @@ impl Service {
         self.port_list().iter().filter(|port| !port.is_private())
     }
 
-    /// Returns the entry of its traits in the `Ports` of gossip, if they travel there.
+    /// Returns the entry that carries the tags in the gossiped `Ports` list, if they are sent that
+    /// way.
     pub(crate) fn traits_entry(&self) -> Option<Port> {
         let entry = self.traits.gossiped()?;
         let mut ports = self.ports.as_ref()?.iter();
@@ -212,7 +213,8 @@ impl Service {
             .any(|port| port.access == crate::Access::Local)
     }
 
-    /// Returns whether it has a port that its engine may give to another container after a restart.
+    /// Whether the instance has an ephemeral port, which Docker may give to another container after
+    /// a restart.
     pub fn has_assigned_port(&self) -> bool {
         self.port_list().iter().any(Port::is_assigned)
     }
@@ -260,12 +262,12 @@ impl Service {
             .map_or(&self.image, |colon| &self.image[last + colon + 1..])
     }
 
-    /// Returns whether any field but the stamp differs.
+    /// Returns whether any field but the timestamp differs.
     pub fn differs_materially(&self, other: &Self) -> bool {
         self.status != other.status || !self.has_same_content(other)
     }
 
-    /// Returns whether all fields but status and stamp are equal.
+    /// Returns whether all fields but status and timestamp are equal.
     pub fn has_same_content(&self, other: &Self) -> bool {
         let Self {
             id,
@@ -293,8 +295,9 @@ impl Service {
             && *traits == other.traits
     }
 
-    /// Returns whether this record replaces `entry`. The newer stamp wins; on equal stamps a tombstone wins and
-    /// otherwise the greater content, so that every merge order has the same result.
+    /// Returns whether this record replaces `stored`. The newer timestamp wins; on equal timestamps
+    /// a tombstone wins and otherwise the greater content, so that every merge order has the same
+    /// result.
     pub fn supersedes(&self, stored: &Self) -> bool {
         (self.updated, self.is_tombstone(), self) > (stored.updated, stored.is_tombstone(), stored)
     }

@@ -1,9 +1,12 @@
-//! Hosts that have only just been declared dead, and may merely be interrupted, as in a live migration.
+//! Hosts that have only just been declared dead, and may merely be interrupted, as in a live
+//! migration.
 //!
-//! Gossip declares a death after about 4 s. That suits a step that is easily undone: routes use their other instances. An
-//! error for a client, a moved session or a write to a backup cannot be undone, so these wait for [`SILENCE_GRACE`].
+//! Gossip declares a death after about 4 s. That suits a step that is easily undone: routes switch
+//! to other instances. An error for a client, a moved session or a write to a backup cannot be
+//! undone, so these wait for [`SILENCE_GRACE`].
 //!
-//! Each agent keeps its own list by its own steady clock. Readers see the instances as tombstones; only routes use the list.
+//! Each agent keeps its own list by its own monotonic clock. Readers see the instances as
+//! tombstones; only routes use the list.
 
 use std::{
     net::SocketAddr,
@@ -13,28 +16,29 @@ use std::{
 
 use crate::Service;
 
-/// Time for which a dead host counts as silent. An outage of 8 s ends up to 5 s after the death, and gossip needs some seconds
-/// more to refute the accusations of both sides.
+/// Grace period for which a dead host counts as silent. An outage of 8 s ends up to 5 s after the
+/// death, and gossip needs a few more seconds to refute the dead reports of both sides.
 pub const SILENCE_GRACE: Duration = Duration::from_secs(10);
 
 /// Time in which a live host refutes its death.
 const REFUTATION_TIME: Duration = Duration::from_secs(2);
 
-/// Stage of the wait for a host.
+/// Stage of the grace period for a silent host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Silence {
-    /// It may never have been away: a host that returns from an outage spreads the deaths that it has declared meanwhile.
+    /// The host may never have been away: a host returning from an outage spreads the deaths that
+    /// it declared meanwhile.
     Alleged,
-    /// It has not refuted its death.
+    /// The host has not refuted its death.
     Confirmed,
 }
 
-/// A dead host whose return is awaited.
+/// A host that was just declared dead, and may still return within the grace period.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct SilentHost {
-    /// Its last gossip address.
+    /// The host's last gossip address.
     pub address: SocketAddr,
-    /// Its alive and draining instances, as readers saw them before its death.
+    /// The host's alive and draining instances, as readers saw them before its death.
     pub instances: Vec<Arc<Service>>,
     /// Stage of the wait.
     pub stage: Silence,
@@ -43,7 +47,7 @@ pub struct SilentHost {
 }
 
 impl SilentHost {
-    /// End of its stage.
+    /// When the current stage ends.
     pub(crate) fn deadline(&self) -> Instant {
         match self.stage {
             Silence::Alleged => self.since + REFUTATION_TIME,

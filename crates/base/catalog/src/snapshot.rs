@@ -26,21 +26,21 @@ use crate::{
 pub struct HostRecords {
     /// Name of the host.
     pub name: Arc<str>,
-    /// Stamp of the newest accepted record.
+    /// Timestamp of the newest accepted record.
     pub last_updated: Timestamp,
     /// Time of the last material change, which is more than a refresh.
     pub last_changed: Timestamp,
     /// See [`Snapshot::dropped_until`].
     pub(crate) dropped_until: Option<Timestamp>,
-    /// Tombstones by stamp and ID, whether received or derived because a refresh is overdue.
+    /// Tombstones by timestamp and ID, whether received or derived because a refresh is overdue.
     pub(crate) tombstones: RedBlackTreeSetSync<(Timestamp, Arc<str>)>,
     pub(crate) entries: RedBlackTreeMapSync<Arc<str>, RecordEntry>,
     pub(crate) digest: HostDigest,
     /// Count of the records that readers do not see as tombstones, with their ports as written.
     pub(crate) load: Load,
-    /// First record, by rank, that readers see without its ports.
+    /// The first record, by rank, whose ports are hidden because of the port limit.
     pub(crate) cut: Option<Arc<Service>>,
-    /// Whether changes may have moved the cut.
+    /// Whether changes may have affected `cut`, so that it must be recomputed.
     pub(crate) is_cut_due: bool,
 }
 
@@ -100,9 +100,9 @@ pub struct Snapshot {
     pub members: RedBlackTreeMapSync<Arc<str>, Upkeep>,
     /// Former members, by name. None of them is in `members`.
     pub departed: RedBlackTreeMapSync<Arc<str>, Arc<DepartedHost>>,
-    /// Dead hosts whose return is awaited, by name.
+    /// Hosts that were just declared dead and may still return, by name.
     pub silent: Arc<BTreeMap<Arc<str>, Arc<SilentHost>>>,
-    /// Places of the members that have announced theirs.
+    /// Zones and regions of the members that have announced them.
     pub localities: RedBlackTreeMapSync<Arc<str>, Arc<Locality>>,
     /// Members and silent hosts that accept tunnels.
     pub tunnel_hosts: RedBlackTreeMapSync<Arc<str>, TunnelHost>,
@@ -219,7 +219,8 @@ impl Snapshot {
         (!entry.is_derived_tombstone()).then_some(&entry.record)
     }
 
-    /// Root of the digest without the records of this host, as a cluster has it of which this host is no member.
+    /// Digest root without this host's records, as seen by a cluster of which this host is not a
+    /// member.
     pub fn root_of_others(&self) -> u64 {
         let own = self.hosts.get(&self.hostname).into_iter();
         let own = own.flat_map(|host| &host.entries).map(|(id, entry)| {
@@ -229,8 +230,9 @@ impl Snapshot {
         own.fold(self.digest.root(), |root, hash| root ^ hash)
     }
 
-    /// Newest stamp of the host's tombstones that were dropped early, because of
-    /// [`TOMBSTONES_MAX`](crate::TOMBSTONES_MAX). An unknown instance whose record is not newer may have ended.
+    /// Newest timestamp of the host's tombstones that were dropped early, because of
+    /// [`TOMBSTONES_MAX`](crate::TOMBSTONES_MAX). An unknown instance whose record is not newer may
+    /// have ended.
     pub fn dropped_until(&self, hostname: &str) -> Option<Timestamp> {
         self.hosts.get(hostname)?.dropped_until
     }
@@ -285,7 +287,7 @@ impl Snapshot {
         differences
     }
 
-    /// Instances by service name, each list by stamp ascending (ties by host and ID).
+    /// Instances by service name, each list by timestamp ascending (ties by host and ID).
     pub fn by_name(&self) -> BTreeMap<&str, Vec<&Arc<Service>>> {
         let mut names: BTreeMap<&str, Vec<&Arc<Service>>> = BTreeMap::new();
         for service in self.services() {

@@ -1,14 +1,17 @@
 //! State of the catalog: a single writer applies records to it and publishes snapshots.
 //!
-//! The last writer wins, by the origin's stamp. Conclusions of the observer (a host is dead, a record was not
-//! refreshed) are never written into a record; they only change the view in snapshots.
+//! The last writer wins, by the origin's timestamp. Conclusions of the observer (a host is dead, a
+//! record was not refreshed) are never written into a record; they only change the view in
+//! snapshots.
 //!
-//! A change takes logarithmic time in the number of records, never a full scan: writer and readers share one
-//! persistent map, deadlines are kept in an ordered set, and the digest is updated record by record.
+//! A change takes logarithmic time in the number of records, never a full scan: writer and readers
+//! share one persistent map, deadlines are kept in an ordered set, and the digest is updated record
+//! by record.
 //!
-//! Of two records with the same stamp a tombstone wins, then the greater content, so every merge order has the same
-//! result. One rule is contractual: if a host's records need refreshes, a draining instance stays draining when it is
-//! reported alive, because Go owners never gossip that they drain.
+//! Of two records with the same timestamp a tombstone wins, then the greater content, so every
+//! merge order has the same result. One rule is contractual: if a host's records need refreshes, a
+//! draining instance stays draining when it is reported alive, because Go owners never gossip that
+//! they drain.
 
 mod deadlines;
 mod departures;
@@ -30,17 +33,19 @@ use crate::{
     entry::{Presence, RecordEntry, Validity, lifespan},
 };
 
-/// Maximum tombstones of one host. Those with the oldest stamps are dropped first, and their newest stamp is kept: a
-/// peer's record that is not newer, of an unknown instance, is valid only if its host confirms it.
+/// Maximum tombstones of one host. Those with the oldest timestamps are dropped first, and their
+/// newest timestamp is kept: a peer's record that is not newer, of an unknown instance, is valid
+/// only if its host confirms it.
 pub const TOMBSTONES_MAX: usize = 256;
-/// Maximum age of a stamp where refreshes are due. Older records are rejected: the tombstone that would override them
-/// may be forgotten (Go Sidecar: tombstone lifespan + 1 min).
+/// Maximum age of a timestamp where refreshes are due. Older records are rejected: the tombstone
+/// that would override them may be forgotten (Go Sidecar: tombstone lifespan + 1 min).
 pub const STALE_AFTER: Duration = Duration::from_secs(3 * 3600 + 60);
-/// Records stamped further than this in the future are rejected: no later record could override them.
+/// Records timestamped further than this in the future are rejected: no later record could override
+/// them.
 pub const FUTURE_STAMP_MAX: Duration = Duration::from_secs(10 * 60);
 
-/// The time of an input, on both clocks: stamps are compared with the wall clock, ages are measured
-/// with the monotonic one.
+/// The time of an input, on both clocks: timestamps are compared with the wall clock, ages are
+/// measured with the monotonic one.
 #[derive(Debug, Clone, Copy)]
 pub struct Now {
     /// Wall clock.
@@ -52,21 +57,23 @@ pub struct Now {
 /// Author of a record, which determines how far the record is trusted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Author {
-    /// This host. Its stamps are accepted even if its clock was set back far.
+    /// This host. Its timestamps are accepted even if its clock was set back far.
     Own,
-    /// A peer. A stamp far in the future is rejected, and a draining instance stays draining when it is reported
-    /// merely alive: Go owners never gossip that they drain, so their next refresh would undo it. Hosts under
-    /// [`Upkeep::Membership`] announce both the start and the end of draining.
+    /// A peer. A timestamp far in the future is rejected, and a draining instance stays draining
+    /// when it is reported merely alive: Go owners never gossip that they drain, so their next
+    /// refresh would undo it. Hosts under [`Upkeep::Membership`] announce both the start and the
+    /// end of draining.
     Peer,
-    /// The host of the instance, which sends its own record. Like a peer, but it knows which of its instances exist.
+    /// The instance's own host. Treated like a peer, except that it knows which of its instances
+    /// exist.
     Origin,
 }
 
 /// Result of applying a record.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum MergeOutcome {
-    /// The record was new. The change is `None` when only the stamp changed, or when the change is invisible because
-    /// the host is dead.
+    /// The record was new. The change is `None` when only the timestamp changed, or when the change
+    /// is invisible because the host is dead.
     New(Option<Change>),
     /// The state already holds the same or a newer record.
     Known,
@@ -81,10 +88,11 @@ pub enum Rejected {
     /// Newer than [`FUTURE_STAMP_MAX`] from now.
     #[error("its stamp {0} is more than 10 min in the future; check that host's clock")]
     Future(Timestamp),
-    /// Not newer than [`Snapshot::dropped_until`], of an unknown instance.
+    /// The instance is unknown, and the record is not newer than [`Snapshot::dropped_until`].
     #[error("its stamp {0} is older than a dropped tombstone, and its host has not confirmed it")]
     Unconfirmed(Timestamp),
-    /// Of another instance of a host with [`HOST_INSTANCES_MAX`](crate::HOST_INSTANCES_MAX).
+    /// The record's host already has [`HOST_INSTANCES_MAX`](crate::HOST_INSTANCES_MAX) other
+    /// instances.
     #[error("its host has too many instances")]
     NoRoom,
 }
@@ -125,10 +133,11 @@ impl State {
         &self.view
     }
 
-    /// Checks that the stamp of a peer's record is plausible. Where no refreshes are needed, an old stamp is valid.
+    /// Checks that the timestamp of a peer's record is plausible. Where no refreshes are needed, an
+    /// old timestamp is valid.
     ///
     /// # Errors
-    /// The reason why the stamp is rejected.
+    /// The reason why the timestamp is rejected.
     pub fn admit(&self, record: &Service, now: Now) -> Result<(), Rejected> {
         // A host that is down is not in `members`, so the strict age limit applies to its late records.
         let needs_no_refresh =
@@ -145,7 +154,8 @@ impl State {
     /// Merges one record: a peer's, or one this host just wrote. The state keeps the given `Arc`.
     ///
     /// # Errors
-    /// Rejects a peer's record with an impossible stamp, or for which there is no room; the state is unchanged then.
+    /// Rejects a peer's record with an impossible timestamp, or beyond its host's instance limit;
+    /// the state is unchanged then.
     pub fn apply(
         &mut self,
         record: impl Into<Arc<Service>>,
@@ -222,8 +232,8 @@ impl State {
         let _ = self.apply(record, Author::Own, now);
     }
 
-    /// Marks a member as up after it has joined, returned or changed its upkeep: readers see its records again as
-    /// they are.
+    /// Marks a member as up after it has joined, returned or changed its expiry policy: readers see
+    /// its records again as they are.
     pub fn member_up(&mut self, name: &str, upkeep: Upkeep, now: Now) -> Vec<Change> {
         self.set_up(name, upkeep, None, now)
     }
@@ -259,7 +269,7 @@ impl State {
         self.reevaluate_host(&name, (before, Presence::Up(upkeep)), valid_since, now)
     }
 
-    /// Sets the place of a member; `None` if it is unknown.
+    /// Sets a member's zone and region; `None` if they are unknown.
     pub fn set_locality(&mut self, name: &str, locality: Option<Locality>) {
         let current = self.view.localities.get(name).map(|locality| &**locality);
         if current == locality.as_ref() {
@@ -316,7 +326,8 @@ impl State {
                 // than as a tombstone.
                 self.view.hosts.remove_mut(&host);
                 self.view.version += 1;
-                // Any number of records.
+                // Any number of records may have gone, so the list of recent changes is no longer
+                // valid.
                 self.view.recent = None;
                 continue;
             };
@@ -338,8 +349,8 @@ impl State {
         changes
     }
 
-    /// Removes every record stamped after `limit`, including own ones, as if never received: no tombstone remains,
-    /// and older records may arrive again. Visits all records.
+    /// Removes every record timestamped after `limit`, including own ones, as if never received: no
+    /// tombstone remains, and older records may arrive again. Visits all records.
     pub fn forget_newer_than(&mut self, limit: Timestamp, now: Now) -> Vec<Change> {
         self.forget(now, |_, updated| updated > limit)
     }
@@ -410,7 +421,7 @@ impl State {
             .flat_map(|host| host.entries.values().map(|entry| &entry.record))
     }
 
-    /// Whether an instance that is not gone has a rival claim, of any state.
+    /// Whether an existing instance has a conflicting claim, in any state.
     pub fn has_rival(&self, claim: &PortClaim) -> bool {
         self.claims.has_rival(claim)
     }
@@ -440,8 +451,8 @@ impl State {
         stored.map_or_else(|| name.into(), Arc::clone)
     }
 
-    /// Re-evaluates all records of a host after a change of its presence, as if they had just been received. Those
-    /// with an assigned port from before `valid_since` are doubted.
+    /// Re-evaluates all records of a host after a change of its presence, as if they had just been
+    /// received. Those with an assigned port from before `valid_since` become unverified.
     fn reevaluate_host(
         &mut self,
         name: &Arc<str>,

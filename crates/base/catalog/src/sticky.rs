@@ -1,4 +1,4 @@
-//! Ways to keep a client with one instance.
+//! Sticky sessions: ways to keep a client on the same instance.
 
 use std::fmt;
 
@@ -13,11 +13,11 @@ const NAME_BYTES_MAX: usize = 128;
 pub enum Sticky {
     /// The proxy sets a cookie that names the instance.
     OwnCookie,
-    /// The value of this cookie decides.
+    /// The value of this cookie selects the instance.
     Cookie(String),
-    /// The value of this header field decides. Its name is in lower case.
+    /// The value of this header selects the instance. The name is in lower case.
     Header(String),
-    /// The address of the client decides.
+    /// The client's address selects the instance.
     Client,
 }
 
@@ -53,7 +53,7 @@ impl fmt::Display for Sticky {
     }
 }
 
-/// RFC 9110, 5.6.2.
+/// Whether `name` is an HTTP token (RFC 9110, 5.6.2) of acceptable length.
 fn is_token(name: &str) -> bool {
     let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     (1..=NAME_BYTES_MAX).contains(&name.len()) && name.bytes().all(is_allowed)

@@ -113,7 +113,7 @@ fn port(port: &Port) -> Value {
     ))
 }
 
-/// Converts a stamp to a value of Go's `time.Time` in UTC.
+/// Converts a timestamp to a value of Go's `time.Time` in UTC.
 pub fn time(timestamp: Timestamp) -> Value {
     // Both types hold the same range.
     let moment = jiff::Timestamp::from_nanosecond(timestamp.as_unix_nanos());

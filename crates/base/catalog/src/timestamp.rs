@@ -116,7 +116,7 @@ impl FromStr for Timestamp {
 mod tests {
     use super::*;
 
-    /// Other hosts can ask for any time.
+    /// Other hosts can send any timestamp.
     #[test]
     fn arithmetic_stops_at_the_ends_of_the_range() {
         let last = Timestamp::EPOCH.plus(Duration::MAX);

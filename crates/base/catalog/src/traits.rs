@@ -1,17 +1,19 @@
-//! Properties of an instance that every version passes on.
+//! Tags: properties of an instance that every agent version relays.
 //!
-//! Older agents and Go Sidecars drop unknown keys from the records that they relay, and digests would not show the loss. So
-//! gossip carries these properties as the last entry of `Ports`, with a type that every version keeps and none routes:
-//! `traits project=db,web data`. Words that this version does not know stay in it.
+//! Older agents and Go Sidecars drop unknown keys from the records that they relay, and digests
+//! would not show the loss. So gossip carries these properties as the last entry of `Ports`, with a
+//! type that every version keeps and none routes: `traits project=db,web data`. Tags that this
+//! version does not know are preserved.
 //!
-//! Go Sidecar crashes if the ports of one instance are the beginning of those of another. The entry could cause that in a record
-//! with `PrivatePorts`. No other host routes such ports, so that record has the key `Traits`, as all have in the API.
+//! Go Sidecar crashes if the ports of one instance are a prefix of those of another. The entry
+//! could cause that in a record with `PrivatePorts`. No other host routes such ports, so that
+//! record has the key `Traits`, as all have in the API.
 
 use std::net::IpAddr;
 
 use crate::{Access, ClaimState, Port, Sticky};
 
-/// Beginning of the type of the entry.
+/// Prefix of the port type in the entry that carries the tags.
 const KIND: &str = "traits ";
 const PROJECT: &str = "project";
 const DATA: &str = "data";
@@ -24,10 +26,11 @@ const ANYWHERE: &str = "anywhere";
 const OBSERVED: &str = "observed";
 const REFUSES: &str = "refuses";
 const HELD: &str = "held";
-/// Agents of 0.5.0 route by this word too, but write it only until the check has passed once.
+/// Agents of 0.5.0 also route by this tag, but set it only until the check has passed once.
 const FALLBACK: &str = "unproven";
 
-/// Words such as `data` or `project=db,web`, with blanks between them. Most instances have none.
+/// Space-separated tags of an instance, such as `data` or `project=db,web`. Most instances have
+/// none.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Traits(pub(crate) Box<str>);
 
@@ -37,7 +40,8 @@ impl Traits {
         self.value(PROJECT).is_some()
     }
 
-    /// Services in the Compose file of its project, by which a host tells another project of the same name.
+    /// The services in the project's Compose file, which let a host distinguish projects with the
+    /// same name.
     pub fn project_services(&self) -> impl Iterator<Item = &str> {
         let names = self.value(PROJECT).unwrap_or_default().split(',');
         names.filter(|name| !name.is_empty())
@@ -53,7 +57,7 @@ impl Traits {
         self.retain_project_services(|_| false);
     }
 
-    /// Removes some of them.
+    /// Keeps only the [`Self::project_services`] for which `is_kept` returns `true`.
     pub fn retain_project_services(&mut self, is_kept: impl Fn(&str) -> bool) {
         let names = Vec::from_iter(self.project_services().filter(|name| is_kept(name))).join(",");
         let kept = format!("{PROJECT}={names}");
@@ -65,7 +69,7 @@ impl Traits {
         self.0 = Vec::from_iter(words).join(" ").into();
     }
 
-    /// Whether it stores data that an instance on another host would not have.
+    /// Whether the instance stores data that an instance on another host would not have.
     pub fn has_data(&self) -> bool {
         self.value(DATA).is_some()
     }
@@ -75,7 +79,8 @@ impl Traits {
         self.add(DATA, "");
     }
 
-    /// Whether it has data, and its owner wants it to serve beside the instances of other hosts all the same.
+    /// Whether the instance has data, but its owner still wants it to serve alongside instances on
+    /// other hosts.
     pub fn is_accepted_copy(&self) -> bool {
         self.value(DATA) == Some(COPY)
     }
@@ -85,12 +90,12 @@ impl Traits {
         self.add(DATA, COPY);
     }
 
-    /// Whether it gets callers only on the [home](crate::Homes) of its service.
+    /// Whether the instance gets traffic only on the [home](crate::Homes) of its service.
     pub fn needs_home(&self) -> bool {
         self.has_data() && !self.is_accepted_copy()
     }
 
-    /// The way in which its service keeps clients with their instances.
+    /// The service's sticky session mode, if any.
     pub fn sticky(&self) -> Option<Sticky> {
         Sticky::parse(self.value(STICKY)?)
     }
@@ -100,7 +105,7 @@ impl Traits {
         self.add(STICKY, &sticky.to_string());
     }
 
-    /// Whether it gets traffic only while no other instance is healthy.
+    /// Whether the instance gets traffic only while no other instance is healthy.
     pub fn is_backup(&self) -> bool {
         self.value(BACKUP).is_some()
     }
@@ -120,7 +125,8 @@ impl Traits {
         self.add(CLOSE, "");
     }
 
-    /// Addresses that its DNS names have left. With [`Self::closes`], the connections to them are closed.
+    /// Addresses that the instance's DNS names no longer resolve to. With [`Self::closes`],
+    /// connections to them are closed.
     pub fn former_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let addresses = self.value(FORMER).unwrap_or_default().split(',');
         addresses.filter_map(|address| address.parse().ok())
@@ -135,7 +141,8 @@ impl Traits {
         }
     }
 
-    /// Whether it is published at a loopback address, and has `Locality=any`. For other instances that is the default.
+    /// Whether the instance is published on a loopback address and has `Locality=any`. For other
+    /// instances, `any` is the default.
     pub fn is_used_anywhere(&self) -> bool {
         self.value(ANYWHERE).is_some()
     }
@@ -145,7 +152,8 @@ impl Traits {
         self.add(ANYWHERE, "");
     }
 
-    /// Number of its last ports, which are named ones that its container does not declare.
+    /// How many ports at the end of the port list are named ports that were observed but not
+    /// declared by the container.
     pub fn observed_ports(&self) -> usize {
         self.value(OBSERVED)
             .and_then(|count| count.parse().ok())
@@ -159,7 +167,8 @@ impl Traits {
         }
     }
 
-    /// Whether this named TCP port refuses connections: it is declared, but no program listens there yet.
+    /// Whether this named TCP port refuses connections: it is declared, but no process listens
+    /// there yet.
     pub fn refuses(&self, port: u16) -> bool {
         let mut ports = self.value(REFUSES).unwrap_or_default().split(',');
         ports.any(|other| other.parse() == Ok(port))
@@ -175,8 +184,8 @@ impl Traits {
         }
     }
 
-    /// Whether it gets calls by name while no instance of its service is healthy. Its only check is a `healthcheck`, which
-    /// would keep no call from it under Compose alone.
+    /// Whether the instance gets calls by name while no instance of its service is healthy. Its
+    /// only check is a Docker `healthcheck`, which would not block any traffic under plain Compose.
     pub fn is_fallback(&self) -> bool {
         self.value(FALLBACK).is_some()
     }
@@ -191,7 +200,8 @@ impl Traits {
         self.remove(FALLBACK);
     }
 
-    /// Whether it drains only because a deploy holds it back. The next agent of its host must not continue that as a drain.
+    /// Whether the instance is draining only because a deploy holds it back. The next agent on its
+    /// host must not restore that as a drain.
     pub fn is_held(&self) -> bool {
         self.value(HELD).is_some()
     }
@@ -207,7 +217,7 @@ impl Traits {
     }
 
     fn value(&self, name: &str) -> Option<&str> {
-        // The router asks this of every instance.
+        // Fast path: the router calls this for every instance.
         if self.0.is_empty() {
             return None;
         }
@@ -230,7 +240,8 @@ impl Traits {
         self.0 = Vec::from_iter(kept).join(" ").into();
     }
 
-    /// Returns their entry in the `Ports` of gossip, unless there are none.
+    /// Returns the entry that carries the tags in the gossiped `Ports` list; `None` if there are no
+    /// tags.
     pub(crate) fn gossiped(&self) -> Option<Port> {
         (!self.0.is_empty()).then(|| Port {
             kind: format!("{KIND}{}", self.0),
@@ -242,7 +253,8 @@ impl Traits {
         })
     }
 
-    /// Removes their entry from the `Ports` of gossip: the inverse of [`Self::gossiped`].
+    /// Removes and parses the tags entry of a gossiped `Ports` list: the inverse of
+    /// [`Self::gossiped`].
     pub(crate) fn take_from(ports: &mut Vec<Port>) -> Option<Self> {
         let traits = Self(ports.last()?.kind.strip_prefix(KIND)?.into());
         // Any other entry stays, so that the record is passed on unchanged.

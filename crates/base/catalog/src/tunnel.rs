@@ -10,27 +10,28 @@ use serde::{Deserialize, Serialize};
 
 use crate::{Fingerprint, Scope, Timestamp};
 
-/// All that a proxy knows of a guest.
+/// What a proxy needs to know to admit a guest.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestAccess {
-    /// Key of the passes by which members prove themselves to it. It admits nobody.
+    /// Key for the passes with which members authenticate to the guest. It grants no access by
+    /// itself.
     pub key: TunnelKey,
-    /// End of its invitation, by the clock of each member.
+    /// When the guest's invitation expires, by each member's own clock.
     pub until: Timestamp,
-    /// Its services.
+    /// The services that the guest may use.
     pub only: Scope,
 }
 
 /// A member that accepts tunnels.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct TunnelHost {
-    /// Its gossip address, which also accepts the tunnels.
+    /// The member's gossip address, which also accepts tunnels.
     pub address: SocketAddr,
-    /// Whether its public ports, too, are reached through tunnels: `SIDECAR_PRIVATE`.
+    /// Whether the member's public ports are also reached through tunnels (`SIDECAR_PRIVATE`).
     pub is_private: bool,
 }
 
-/// Identity of this host in tunnels, the peers that it refuses, and its guests.
+/// This host's identity in tunnels, the peers that it rejects, and its guests.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct TunnelTrust {
@@ -44,14 +45,14 @@ pub struct TunnelTrust {
 }
 
 impl TunnelTrust {
-    /// Whether it has no content, as for a host without a gossip key.
+    /// Whether nothing is set, as on a host without a gossip key.
     pub fn is_empty(&self) -> bool {
         *self == Self::default()
     }
 }
 
-/// Secret of a proxy: the seed of its host's key pair, or one by which it proves that its host has a gossip key. The gossip
-/// key cannot be calculated from it.
+/// A proxy's secret: either the seed of its host's key pair, or a key with which it proves that its
+/// host has a gossip key. The gossip key cannot be derived from it.
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelKey(pub [u8; 32]);
 

@@ -1,7 +1,7 @@
 //! Tests of the JSON format against recordings of a Go Sidecar cluster: recorded documents are
 //! decoded, merged into a state and encoded again, and must match byte for byte.
 //!
-//! Stamps that the recording node set itself (`LastChanged`, `LastUpdated`) are taken from the
+//! Timestamps that the recording node set itself (`LastChanged`, `LastUpdated`) are taken from the
 //! recording; everything else is computed. `vectors/http/README.md` describes how the recordings
 //! were made.
 // Helper functions belong to the tests, but have no attribute that the linter recognises.
@@ -68,7 +68,7 @@ fn records_by_name(document: &Value) -> Vec<Service> {
         .collect()
 }
 
-/// Gives a snapshot the stamps that the recording node set by its own clock.
+/// Gives a snapshot the timestamps that the recording node set by its own clock.
 fn stamped(mut snapshot: Snapshot, document: &Value) -> Snapshot {
     snapshot.last_changed = time(&document["LastChanged"]);
     for (name, server) in document["Servers"].as_object().unwrap() {

@@ -11,7 +11,8 @@ const HOSTS: [&str; 5] = ["a", "b", "c", "d", "e"];
 
 #[derive(Debug, Clone)]
 enum Event {
-    /// An operator at one host names the home, which compares with the hosts that it reaches before and after.
+    /// An operator sets the home at one host, which syncs with the hosts that it can reach before
+    /// and after.
     Decide {
         at: usize,
         home: usize,
@@ -30,7 +31,7 @@ enum Event {
     Restart {
         at: usize,
     },
-    /// The side of each host.
+    /// The side of the partition that each host is on.
     Partition([u8; HOSTS.len()]),
     SetClock {
         at: usize,
@@ -122,7 +123,7 @@ impl Cluster {
         self.tables[at]
             .decide(DB, Some(HOSTS[home]), occasion)
             .unwrap();
-        // A repetition is no decision.
+        // Repeating the current home records no decision.
         if self.tables[at] != before {
             let (home, known) = (HOSTS[home], self.known[at].clone());
             self.known[at].insert(self.decisions.len());

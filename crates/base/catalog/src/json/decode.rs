@@ -35,8 +35,8 @@ pub fn decode_service(bytes: &[u8]) -> Result<Service, DecodeError> {
     service(&value(bytes)?)
 }
 
-/// Reads the records of a state document and ignores the document's own names, stamps and map keys. An invalid record
-/// is returned as its error and does not hide the others.
+/// Reads the records of a state document and ignores the document's own names, timestamps and map
+/// keys. An invalid record is returned as its error and does not hide the others.
 ///
 /// # Errors
 /// When the document itself is not a JSON object of servers.
@@ -164,13 +164,14 @@ fn service(value: &Value) -> Result<Service, DecodeError> {
     Ok(service)
 }
 
-/// Returns `None` for an invalid weight: the record is worth more than its share of the traffic.
+/// Reads the weight. An invalid one becomes `None`, which is better than rejecting the whole
+/// record.
 fn weight(map: &Map<String, Value>) -> Option<u8> {
     let number = lookup(map, "Weight")?.as_u64()?;
     u8::try_from(number).ok().filter(|weight| *weight > 0)
 }
 
-/// Returns `None` for an unknown policy, as for an invalid weight.
+/// Reads the locality policy. An unknown one becomes `None`, like an invalid weight.
 fn locality(map: &Map<String, Value>) -> Option<LocalityPolicy> {
     let text = lookup(map, "Locality")?.as_str()?;
     LocalityPolicy::parse(text).ok().flatten()

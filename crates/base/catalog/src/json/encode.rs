@@ -54,14 +54,14 @@ impl Serialize for Port {
     }
 }
 
-/// The form of the API.
+/// Serializes the record in the API's format.
 impl Serialize for Service {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         Record(self, Reader::Client).serialize(serializer)
     }
 }
 
-/// Reader of a record, which decides the form of private ports: see [`crate::port`].
+/// Who the JSON is for, which determines how private ports are written; see [`crate::port`].
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum Reader {
     Client,

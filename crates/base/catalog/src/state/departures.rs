@@ -19,7 +19,7 @@ impl State {
             if !host.supersedes(known) {
                 return;
             }
-            // A peer leaves out instances if its answer would be too long.
+            // A peer leaves out instances if its response would be too long.
             if host.instances.is_empty() {
                 host.instances.clone_from(&known.instances);
             }
@@ -50,7 +50,7 @@ impl State {
         }
     }
 
-    /// Removes all entries.
+    /// Removes all departed-host entries.
     pub fn clear_departed(&mut self) {
         self.view.departed = rpds::RedBlackTreeMapSync::new_sync();
         self.view.version += 1;

@@ -90,7 +90,7 @@ impl HostUpdate<'_> {
         self.host.entries.remove_mut(id);
     }
 
-    /// Recomputes the newest stamp from the remaining records. Visits all of them.
+    /// Recomputes the newest timestamp from the remaining records. Visits all of them.
     pub(super) fn recompute_last_updated(&mut self) {
         let stamps = self.host.entries.values().map(|entry| entry.record.updated);
         self.host.last_updated = stamps.max().unwrap_or(Timestamp::EPOCH);

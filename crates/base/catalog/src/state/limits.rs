@@ -10,8 +10,8 @@ use crate::{
 };
 
 impl State {
-    /// Brings all hosts within their limits, and shows ports for which there is room again. The writer calls it before it
-    /// publishes a snapshot. Visits only hosts that have reached a limit.
+    /// Brings all hosts within their limits, and shows ports that fit again. The writer calls it
+    /// before it publishes a snapshot. Visits only hosts that have reached a limit.
     pub fn enforce_limits(&mut self, now: Now) -> Vec<Change> {
         let mut changes = Vec::new();
         for name in std::mem::take(&mut self.limited) {
@@ -19,7 +19,8 @@ impl State {
                 continue;
             };
             let presence = self.presence(&name);
-            // A host that is down keeps its cut for its return. Own records are never dropped.
+            // A host that is down keeps its port cut-off for when it returns. This host's own
+            // records are never dropped.
             let has_surplus =
                 host.load.instances > HOST_INSTANCES_MAX && name != self.view.hostname;
             if presence == Presence::Down || !(has_surplus || host.is_cut_due) {
@@ -38,7 +39,7 @@ impl State {
         changes
     }
 
-    /// Hosts with too many ports, or without room for another instance.
+    /// Hosts that have too many ports, or have reached the instance limit.
     pub fn overloaded(&self) -> impl Iterator<Item = (&str, Load)> {
         let hosts = self.limited.iter();
         let hosts = hosts.filter_map(|name| self.view.hosts.get(name));
@@ -48,7 +49,7 @@ impl State {
 }
 
 impl HostRecords {
-    /// Whether it has reached a limit, or still shows instances without their ports.
+    /// Whether the host has reached a limit, or still has instances with hidden ports.
     pub(super) fn is_limited(&self) -> bool {
         self.load.is_full() || !self.load.has_room_for(0) || self.cut.is_some()
     }
@@ -59,7 +60,7 @@ impl HostRecords {
         cut.is_some_and(|cut| rank(record) >= rank(cut))
     }
 
-    /// Whether this record would be the first to be dropped again.
+    /// Whether the host is at its instance limit and this record would be the first to be dropped.
     pub(super) fn has_no_room_for(&self, record: &Service) -> bool {
         let is_beyond = |last: &Arc<str>| **last < *record.id;
         self.load.is_full() && !record.is_tombstone() && self.last_live_id().is_some_and(is_beyond)
@@ -71,7 +72,8 @@ impl HostRecords {
         Some(id)
     }
 
-    /// Counts a changed entry, and notes whether that can move the cut.
+    /// Updates the host's load for a changed entry, and notes whether the port cut-off may have
+    /// moved.
     pub(super) fn count(&mut self, old: Option<&RecordEntry>, new: Option<&RecordEntry>) {
         let [old, new] = [old, new].map(|entry| entry?.live().map(AsRef::as_ref));
         if old.map(rank) == new.map(rank) {
@@ -100,7 +102,7 @@ impl HostUpdate<'_> {
         }
     }
 
-    /// Decides anew which instances have ports. Visits all records.
+    /// Recomputes which instances have their ports hidden. Visits all records.
     fn cut_ports(&mut self) {
         let entries = self.host.entries.clone();
         let live = entries.values().filter_map(RecordEntry::live);

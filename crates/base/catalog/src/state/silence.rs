@@ -6,7 +6,8 @@ use super::{Now, State};
 use crate::{SILENCE_GRACE, Service, Silence, SilentHost, Status};
 
 impl State {
-    /// Lists a member that has stopped answering at `address` as silent. Has to precede [`State::member_down`].
+    /// Lists a member that has stopped responding at `address` as silent. Must be called before
+    /// [`State::member_down`].
     pub fn begin_silence(&mut self, name: &str, address: SocketAddr, now: Now) {
         let Some(host) = self.view.hosts.get(name) else {
             return;
@@ -26,7 +27,7 @@ impl State {
         Arc::make_mut(&mut self.view.silent).insert(host.name.clone(), silent);
     }
 
-    /// Ends the wait for a host, if it is silent.
+    /// Ends the grace period of a host, if it is silent.
     pub fn end_silence(&mut self, name: &str) {
         if !self.view.silent.contains_key(name) {
             return;
@@ -36,7 +37,7 @@ impl State {
         self.view.version += 1;
     }
 
-    /// Handles the stages whose time is over.
+    /// Advances silent hosts whose current stage has timed out.
     pub(super) fn advance_silences(&mut self, now: Now) {
         self.end_silences(|host| host.since + SILENCE_GRACE <= now.monotonic);
         let hosts = Arc::make_mut(&mut self.view.silent).values_mut();
@@ -53,7 +54,8 @@ impl State {
         }
     }
 
-    /// Ends the wait for an instance that has changed. A peer may still hear its host, and pass on a failed check.
+    /// Removes a changed instance from its silent host. A peer may still hear that host, and relay
+    /// a failed check.
     pub(super) fn revise_silence(&mut self, record: &Service) {
         if let Some(host) = Arc::make_mut(&mut self.view.silent).get_mut(&*record.hostname) {
             let instances = &mut Arc::make_mut(host).instances;

@@ -24,7 +24,7 @@ fn apply(state: &mut State, record: Service, now: Now) -> MergeOutcome {
     state.apply(record, Author::Peer, now).unwrap()
 }
 
-/// Applies a record of a peer at the time of its stamp.
+/// Applies a record of a peer at the time of its timestamp.
 fn receive(state: &mut State, host: &str, id: &str, status: Status, seconds: u64) -> MergeOutcome {
     apply(state, service(host, id, at(seconds), status), now(seconds))
 }
@@ -100,7 +100,7 @@ fn only_the_own_host_ends_draining() {
     }
 }
 
-/// Hosts under membership upkeep announce both the start and the end of draining.
+/// Hosts whose records are valid by membership announce both the start and the end of draining.
 #[test]
 fn draining_is_sticky_only_for_refreshing_hosts() {
     for (upkeep, expected) in [(Upkeep::Refresh, Draining), (Upkeep::Membership, Alive)] {
@@ -237,7 +237,8 @@ fn digests_exclude_derived_tombstones() {
     assert_ne!(digest(&one).root(), 0);
     assert_eq!(digest(&one), digest(&other));
 
-    // A refresh of a Go host's record makes no difference, one of a host under membership does.
+    // Refreshing a Go host's record leaves the digest unchanged; refreshing an agent's record
+    // changes it.
     receive(&mut one, "go", "1", Alive, 65);
     assert_eq!(digest(&one), digest(&other));
     receive(&mut one, "a", "1", Alive, 66);
@@ -320,7 +321,7 @@ fn forgotten_future_records_leave_no_trace() {
     assert_eq!(changes[2].time, snapshot.last_changed);
     assert_eq!(snapshot.services().count(), 2);
     assert!(!snapshot.hosts.contains_key("c"));
-    // The stamp in the future is forgotten, too.
+    // The timestamp in the future is forgotten, too.
     assert_eq!(snapshot.hosts["b"].last_updated, now(5).wall);
     assert_eq!(snapshot.digest, digest);
     assert_eq!(state.next_expiry(), None);
@@ -454,7 +455,7 @@ fn records_older_than_evicted_tombstones_need_confirmation() {
         assert_eq!(status_of(&state, "a", id), Some(Alive));
     }
 
-    // Once the stamps are known to be wrong, the limit is forgotten, too.
+    // Once the timestamps are known to be wrong, the limit is forgotten, too.
     state.forget_newer_than(Timestamp::from_unix_nanos(at(6)), now(8));
     assert_eq!(state.snapshot().dropped_until("a"), None);
 }

@@ -13,7 +13,7 @@ enum Step {
     Down(String),
     /// Seconds pass.
     Expire(u64),
-    /// Limit of the stamps, in nanoseconds after the tenth second.
+    /// Limit of the timestamps, in nanoseconds after the tenth second.
     ForgetNewer(i128),
     ForgetOthers(String),
 }
