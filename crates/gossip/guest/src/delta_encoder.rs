@@ -1,4 +1,5 @@
-//! The news for one guest: the differences between what it has and what the member knows, within its invitation. Pure.
+//! Computes the updates for one guest: the differences between its state and the member's, limited
+//! to its invitation. Pure.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -9,7 +10,8 @@ use serde_json::value::RawValue;
 
 use crate::messages::{MemberEntry, News, SilentEntry, Welcome};
 
-/// The state that a guest has. It shares its parts with the agent and with the encoders of other guests.
+/// Tracks the state last sent to a guest. The data is shared with the agent and with other guests'
+/// encoders.
 #[derive(Debug)]
 pub(crate) struct DeltaEncoder {
     welcome: Welcome,
@@ -34,7 +36,8 @@ impl DeltaEncoder {
         }
     }
 
-    /// Returns the news since the last call. The expelled hosts of `host` only grow.
+    /// Returns the update since the last call. Assumes that the set of expelled hosts in `host`
+    /// only grows.
     pub(crate) fn news(
         &mut self,
         catalog: &Arc<Snapshot>,
@@ -92,7 +95,7 @@ impl DeltaEncoder {
 
     fn add_records(&self, news: &mut News, catalog: &Snapshot) {
         for difference in catalog.changes_since(&self.catalog) {
-            // An instance of a static file may keep its ID under another name.
+            // Filter both sides: a static instance may keep its ID but change its name.
             let before = difference.before.filter(|record| self.allows(record));
             let after = difference.after.filter(|record| self.allows(record));
             match (before, after) {

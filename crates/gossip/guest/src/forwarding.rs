@@ -1,4 +1,5 @@
-//! The local ports of `sidecar connect` on a member. They lead to the proxy of that host, which selects the instances.
+//! The local ports of `sidecar connect` when it runs on a member. They forward to that host's
+//! proxy, which selects the instances.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -13,27 +14,27 @@ use crate::{
 /// A service, as the agent of this host knows it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberService {
-    /// Its name.
+    /// The service's name.
     pub name: String,
-    /// Its service ports, and its ports in a project.
+    /// The service's service ports, and its named ports in a project.
     pub ports: Vec<MemberPort>,
 }
 
-/// A port of such a service.
+/// A port of a [`MemberService`].
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MemberPort {
     /// Protocol and number.
     pub key: PortKey,
-    /// Whether it is a port in a project, and no service port.
+    /// Whether this is a named port in a project rather than a service port.
     pub is_named: bool,
-    /// Whether it leads to an instance of this service now.
+    /// Whether the port is currently routed to an instance of this service.
     pub is_routed: bool,
-    /// Address at which the proxy of this host accepts its clients, and those of no other service.
+    /// Address at which this host's proxy accepts clients for this port only.
     pub address: Option<SocketAddr>,
 }
 
 impl Outputs {
-    /// Gives the `forwards` their ports on the member `hostname`.
+    /// Assigns local ports to `forwards` on the member `hostname`, and publishes their routes.
     pub fn forward(&self, hostname: &str, forwards: &[PortForward], services: &[MemberService]) {
         let (offers, offered) = offers(hostname, services);
         let LocalPorts {
@@ -113,7 +114,8 @@ fn offers<'a>(hostname: &str, services: &'a [MemberService]) -> (Offers<'a>, Rou
     (offers, routes)
 }
 
-/// Leaves a port to the proxy of this host if that serves it at the same address, as one without its bind address does.
+/// Drops routes that would forward a port to itself. That happens if this host's proxy already
+/// serves it at the same address, as a proxy without its bind address does.
 fn remove_loops(routes: &mut Routes) {
     for by_port in [&mut routes.by_port, &mut routes.udp] {
         for (port, route) in &by_port.clone() {

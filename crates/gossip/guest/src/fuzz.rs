@@ -9,7 +9,8 @@ use crate::{
     mirror::Mirror,
 };
 
-/// Reads each line as a message of either side. The news have to give routes, and a report has to survive its encoding.
+/// Parses each line as a message from either side. Updates must yield routes, and a report must
+/// survive an encoding round trip.
 pub fn run(input: &[u8]) {
     let mut mirror = None;
     for line in input.split(|byte| *byte == b'\n') {

@@ -1,15 +1,17 @@
-//! Guests: machines such as laptops that use services, and are no members. A guest opens all its connections itself.
+//! Guests: machines such as laptops that use services, without being members. A guest opens all its
+//! connections itself.
 //!
-//! It holds a connection to one member, which sends the records that its invitation allows, and then their changes. From these it
-//! derives routes as an agent does, with a tunnel for every instance: to the instance's host if the guest reaches that, and
-//! otherwise to the member, whose proxy leads it on. The members enforce the invitation in both: `keys::guest_connection` for the connection, and
-//! the proxy for tunnels.
+//! It holds a connection to one member, which sends the records that its invitation allows, and
+//! then their changes. From these it derives routes as an agent does, with a tunnel for every
+//! instance: to the instance's host if the guest reaches that, and otherwise to the member, whose
+//! proxy forwards it. The members enforce the invitation in both: `keys::guest_connection` for the
+//! connection, and the proxy for tunnels.
 //!
 //! | module | side | job |
 //! |---|---|---|
 //! | `messages` | both | the messages of the connection |
-//! | `delta_encoder`, `server` | member | the news for one guest; its connection |
-//! | `search`, `subscriber` | guest | short connections to find a member and to test other hosts; the connection that lasts |
+//! | `delta_encoder`, `server` | member | the updates for one guest; its connection |
+//! | `search`, `subscriber` | guest | short connections to find a member and to test other hosts; the long-lived connection |
 //! | `mirror`, `ports` | guest | the received state; the local ports for it |
 //! | `serving` | guest | views and status, for the proxy and the API |
 //! | `forwarding` | member | the same local ports without an invitation, through the proxy of the host |

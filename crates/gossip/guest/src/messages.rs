@@ -1,7 +1,7 @@
-//! Messages of a guest's connection, after the greetings. Keys may be added, but never changed.
+//! Messages on a guest's connection, after the handshake. Keys may be added, but never changed.
 //!
-//! The member sends [`News`] whenever it has some, and in reply to each [`Report`]. An idle guest sends an empty report every
-//! few seconds, so both sides notice the loss of the other.
+//! The member sends [`News`] whenever something changes, and in reply to each [`Report`]. An idle
+//! guest sends an empty report every few seconds, so each side notices when the other is gone.
 
 use std::{collections::BTreeSet, net::SocketAddr, time::Duration};
 
@@ -13,28 +13,28 @@ use traffic::GuestCalls;
 
 /// Time between two reports of an idle guest. A report and its reply take about 270 bytes with their packets.
 pub(crate) const REPORT_INTERVAL: Duration = Duration::from_secs(4);
-/// Time for a message that may have all records.
+/// Timeout for a message that may contain all records.
 pub(crate) const TRANSFER_TIMEOUT: Duration = Duration::from_secs(30);
 /// Maximum number of services in a report.
 pub(crate) const REPORTED_MAX: usize = 256;
 
-/// Changes since the last message of the member. The first one has the whole state.
+/// Changes since the member's last message. The first message contains the whole state.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct News {
-    /// Only in the first message.
+    /// The guest's invitation; only in the first message.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) welcome: Option<Welcome>,
     /// New and changed members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) members: Vec<MemberEntry>,
-    /// Names of the hosts that are no members any more.
+    /// Names of the hosts that are no longer members.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) former_members: Vec<String>,
     /// All dead hosts that had an instance for the guest.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) dead: Option<Vec<DepartedHost>>,
-    /// Those of them whose return the member awaits.
+    /// The dead hosts that may still return within the grace period.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) silent: Option<Vec<SilentEntry>>,
     /// New and changed records in the form of gossip, as the member's readers see them.
@@ -49,12 +49,12 @@ pub(crate) struct News {
     /// All homes of the services that the guest may use.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) homes: Option<Homes>,
-    /// Reason why the connection ends here.
+    /// If set, the member is closing the connection for this reason.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) refusal: Option<Refusal>,
 }
 
-/// The invitation, as the cluster has it.
+/// The guest's invitation, as stored in the cluster.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Welcome {
     pub(crate) name: String,
@@ -68,7 +68,7 @@ pub(crate) struct Welcome {
 pub(crate) struct MemberEntry {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
-    /// Its metadata.
+    /// The member's gossip metadata.
     pub(crate) meta: String,
 }
 
@@ -78,21 +78,21 @@ pub(crate) struct SilentEntry {
     pub(crate) name: String,
     pub(crate) address: SocketAddr,
     pub(crate) is_confirmed: bool,
-    /// Its instances for the guest, as they were before its death.
+    /// The host's instances that the guest may use, as they were before its death.
     pub(crate) records: Vec<Box<RawValue>>,
 }
 
-/// Message of a guest.
+/// A guest's message to its member: a heartbeat, optionally with traffic counts.
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Report {
-    /// Its calls since the last message that had this key, and its open connections.
+    /// The guest's calls since the last message with this key, and its open connections.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) calls: Option<Vec<GuestCalls>>,
 }
 
 impl News {
-    /// Whether it says nothing.
+    /// Whether the update contains no changes.
     pub(crate) fn is_empty(&self) -> bool {
         let Self {
             welcome,

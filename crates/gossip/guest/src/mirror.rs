@@ -17,7 +17,7 @@ use serde_json::value::RawValue;
 
 use crate::messages::{News, SilentEntry, Welcome};
 
-/// The cluster as a guest knows it. It lasts from one connection to the next.
+/// A guest's copy of the cluster state. It persists across connections.
 #[derive(Debug)]
 pub(crate) struct Mirror {
     pub(crate) welcome: Welcome,
@@ -73,9 +73,9 @@ impl Mirror {
         if let Some(silent) = news.silent {
             self.silent = silent;
         }
-        // The next member may have missed an expulsion.
+        // Merge rather than replace: a new member may have missed an expulsion.
         self.expelled.extend(news.expelled.into_iter().flatten());
-        // Or a move.
+        // Merge the homes too, as a new member may have missed a move.
         if let Some(homes) = &news.homes {
             Arc::make_mut(&mut self.homes).merge(homes);
         }
@@ -84,7 +84,7 @@ impl Mirror {
         }
         for record in decode(&news.records) {
             let key = (record.hostname.clone(), record.id.clone());
-            // Readers tell changes by the addresses of records.
+            // Reuse an equal previous record: readers detect changes by pointer.
             let same = earlier
                 .remove(&key)
                 .filter(|known: &Arc<Service>| !known.differs_materially(&record));
@@ -98,7 +98,7 @@ impl Mirror {
         self.members.values().filter(|member| serves_guests(member))
     }
 
-    /// Returns one of them.
+    /// Returns the member with this name, if it serves guests.
     pub(crate) fn server(&self, name: &str) -> Option<&Member> {
         self.members
             .get(name)
@@ -112,7 +112,8 @@ impl Mirror {
         own.any(|(_, record)| !record.is_tombstone())
     }
 
-    /// Returns the snapshot with this `version`. `entrance` returns the address of the tunnels to the instances of a host.
+    /// Builds a snapshot with this `version`. `entrance` returns the tunnel address for the
+    /// instances of a host.
     pub(crate) fn snapshot(
         &self,
         version: u64,
@@ -156,7 +157,7 @@ impl Mirror {
                     true => Silence::Confirmed,
                     false => Silence::Alleged,
                 },
-                // The member ends the wait.
+                // Unused for timing: the member decides when the grace period ends.
                 since: now,
             };
             Arc::make_mut(&mut snapshot.silent).insert(entry.name.as_str().into(), Arc::new(host));
@@ -166,7 +167,7 @@ impl Mirror {
     }
 }
 
-/// Returns the readable records. One that a later version has made unreadable hides no other.
+/// Decodes the records, skipping any that this version cannot read.
 fn decode(records: &[Box<RawValue>]) -> impl Iterator<Item = Service> {
     let texts = records.iter().map(|text| text.get().as_bytes());
     texts.filter_map(|text| json::decode_service(text).ok())

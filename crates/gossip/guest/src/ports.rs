@@ -27,12 +27,12 @@ pub struct PortForward {
 }
 
 impl PortForward {
-    /// Whether it asks for this port of a service.
+    /// Whether this forward covers the given port of the service, by number or by naming no port.
     pub fn means(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port.is_none_or(|own| own == port)
     }
 
-    /// Whether it asks for this port by its number.
+    /// Whether this forward names the given port of the service explicitly.
     pub fn names(&self, service: &str, port: u16) -> bool {
         self.service == service && self.port == Some(port)
     }
@@ -108,7 +108,7 @@ pub enum PortState {
 }
 
 impl PortState {
-    /// Whether only the user can change it.
+    /// Whether this state needs action by the user, rather than resolving itself.
     pub fn needs_user(self) -> bool {
         !matches!(
             self,
@@ -137,7 +137,7 @@ impl GuestPort {
         }
     }
 
-    /// Returns the reason why it is not served.
+    /// Returns the problem that explains why the port is not served, if it is not.
     pub fn problem(&self) -> Option<Problem> {
         let problem = Problem::failed("guest", format!("{self} is not served")).about(self);
         let (service, detail) = (shell_word(&self.service), &self.detail);
@@ -206,18 +206,19 @@ pub(crate) fn offers(snapshot: &Snapshot) -> Offers<'_> {
 /// The ports of a guest, and the routes of its proxy.
 #[derive(Debug)]
 pub(crate) struct LocalPorts<'a> {
-    /// Those of the cluster.
+    /// The cluster's routes, by service port.
     offered: &'a Routes,
     pub(crate) ports: Vec<GuestPort>,
-    /// By local port.
+    /// The routes for the guest's proxy, by local port.
     pub(crate) routes: Routes,
-    /// The service that has each local port, with its own port. It keeps that while it is down: its clients must not reach
-    /// another service.
+    /// The service, and its port, that owns each local port. It keeps the port while it is down, so
+    /// that its clients never reach another service.
     holders: HashMap<PortKey, (String, Option<u16>)>,
 }
 
 impl<'a> LocalPorts<'a> {
-    /// Gives the `forwards` their ports. Without any, each service port gets its own number.
+    /// Assigns local ports to `forwards`. Without any forwards, each service port gets the same
+    /// number locally.
     pub(crate) fn of(
         forwards: &[PortForward],
         only: &Scope,
@@ -252,7 +253,8 @@ impl<'a> LocalPorts<'a> {
             }
             for (service, ports) in offers {
                 for (port, kind) in ports {
-                    // Several projects have a port 5432, so these get no number by themselves.
+                    // Named ports get no local port automatically: several projects may have a port
+                    // 5432.
                     let local_port = (*kind == Offered::ServicePort).then_some(port.1);
                     local.add(service, *port, *kind, local_port);
                 }
@@ -272,7 +274,7 @@ impl<'a> LocalPorts<'a> {
                 PortState::Forbidden,
                 with_similar(&only.to_string(), &forward.service, offers),
             ),
-            // The member does not tell of a service with this name outside the project.
+            // The member would not reveal a service with this name outside the project.
             (0, None) if !only.names(&forward.service) => (
                 PortState::Missing,
                 with_similar(
@@ -358,7 +360,7 @@ impl<'a> LocalPorts<'a> {
         }
     }
 
-    /// Gives a local port to `port`, unless another one has it.
+    /// Assigns a local port to `port`, unless another service's port has it.
     fn hold(&mut self, local: PortKey, port: &mut GuestPort, route: Option<Route>) {
         let claim = (port.service.clone(), port.port);
         let holder = self.holders.entry(local).or_insert_with(|| claim.clone());

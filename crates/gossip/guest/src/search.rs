@@ -1,4 +1,5 @@
-//! The short connections of a guest: those that find a member, and those that test which other hosts it reaches.
+//! A guest's short-lived connections: those that find a member, and those that test which other
+//! hosts it can reach directly.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap, VecDeque},
@@ -20,11 +21,12 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::mirror::Mirror;
 
-/// Time for a connection, and the same for its handshake and greetings.
+/// Timeout for connecting, and again for the handshake and hello messages.
 const STEP_TIMEOUT: Duration = Duration::from_secs(4);
-/// Time between two rounds of attempts. They overlap: a connection request from before the network's return is not repeated in time.
+/// Time between two rounds of connection attempts. Rounds overlap, because a SYN sent before the
+/// network came back is not retransmitted soon enough.
 const ROUND_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of addresses in a round, and the lead of each over the next.
+/// Number of addresses tried per round, and the head start of each over the next.
 const ROUND_ATTEMPTS: usize = 4;
 const LEAD: Duration = Duration::from_millis(100);
 /// Maximum number of hosts that are tested at a time, and the time until a failed test is repeated.
@@ -37,25 +39,25 @@ pub(crate) struct GuestConnection {
     pub(crate) transport: PeerConnection,
     /// Name of the member.
     pub(crate) member: String,
-    /// Address at which the guest has reached it, which may differ from the advertised one.
+    /// Address at which the guest reached the member, which may differ from the advertised one.
     pub(crate) address: SocketAddr,
     /// The guest's address in that connection.
     pub(crate) source: IpAddr,
-    /// Time of its three round trips.
+    /// How long the three round trips of connection setup took.
     pub(crate) took: Duration,
 }
 
 type Attempts =
     FuturesUnordered<BoxFuture<'static, (Address, Result<GuestConnection, ConnectError>)>>;
 
-/// The search for a member.
+/// Finds a member that accepts this guest.
 #[derive(Debug)]
 pub struct Search {
     guest: GuestHost,
     dialer: Dialer,
-    /// The addresses of the line. Members may be reachable only at these.
+    /// The addresses from the guest's join line. Members may be reachable only at these.
     seeds: Vec<Address>,
-    /// The address that has answered last.
+    /// The address that responded most recently.
     last: Option<Address>,
     next_round: Instant,
 }
@@ -107,7 +109,7 @@ impl Search {
     /// Tries the seeds and the known members until one accepts. Reports the wait as a problem.
     ///
     /// # Errors
-    /// If the invitation is over.
+    /// If the invitation has ended.
     pub(crate) async fn find(
         &mut self,
         mirror: Option<&Mirror>,
@@ -153,7 +155,8 @@ impl Search {
             let is_unknown = |error: &ConnectError| {
                 matches!(error, ConnectError::Refused(Refusal::UnknownGuest))
             };
-            // Later, these addresses may belong to strangers in another network.
+            // Only before the first connection: later, these addresses may belong to unrelated
+            // hosts in another network.
             if mirror.is_none() && errors.values().all(is_unknown) {
                 return Err(Refusal::Forgotten);
             }
@@ -190,7 +193,7 @@ fn address_of(socket: SocketAddr) -> Address {
 
 fn no_member(errors: &BTreeMap<String, ConnectError>) -> Problem {
     let causes = errors.iter().map(|(address, error)| match error {
-        // A connection that is closed unanswered is all that these three show.
+        // All three causes look the same: the connection is closed without a response.
         ConnectError::Failed(error) if is_closed(error) => {
             format!(
                 "{address} closed the connection: its agent is down, is older than 0.4.0, \
@@ -219,26 +222,26 @@ fn is_closed(error: &io::Error) -> bool {
     matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof)
 }
 
-/// Result of the test of an address.
+/// Result of probing an address.
 #[derive(Debug)]
 enum Reach {
     Testing,
-    /// The host of this name serves the guest there.
+    /// The host with this name serves the guest at the address.
     Host(String),
-    /// Nobody does. The test is repeated at this time.
+    /// No host serves the guest at the address. The probe is repeated at this time.
     Nobody(Instant),
 }
 
-/// The tests of the hosts that have instances, during one connection to a member.
+/// Probes of the hosts that have instances, for the duration of one connection to a member.
 #[derive(Debug, Default)]
 pub(crate) struct Probes {
-    /// By the authority of an address.
+    /// Probe results, by `host:port`.
     reach: HashMap<String, Reach>,
     running: Attempts,
 }
 
 impl Probes {
-    /// Starts the tests that are due. `member` needs none.
+    /// Starts the probes that are due. The connected `member` is skipped.
     pub(crate) fn start(&mut self, search: &Search, mirror: &Mirror, member: &str) {
         let now = Instant::now();
         self.reach
@@ -259,7 +262,8 @@ impl Probes {
         }
     }
 
-    /// Waits for the end of a test. Returns whether it has found a host; `None` at once if none runs. Cancel safe.
+    /// Waits for a probe to finish. Returns whether it found a host, or `None` immediately if no
+    /// probe is running. Cancel safe.
     pub(crate) async fn next(&mut self) -> Option<bool> {
         let (address, outcome) = self.running.next().await?;
         let has_found = outcome.is_ok();

@@ -1,4 +1,4 @@
-//! The connections of guests, on a member.
+//! Serves guests' connections on a member.
 
 use std::{collections::BTreeSet, io, sync::Arc, time::Duration};
 
@@ -24,25 +24,25 @@ use crate::{
 
 /// Maximum number of connections. Further guests turn to other members.
 const CONNECTIONS_MAX: usize = 1024;
-/// Share of the agent's file descriptors that they may take.
+/// Guest connections may use at most one in this many of the agent's file descriptors.
 const DESCRIPTOR_SHARE: usize = 4;
-/// Time for the greeting, which fits into any socket.
+/// Timeout for sending the hello message, which fits into any socket buffer.
 const GREETING_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without a report after which a guest counts as gone. It may be receiving all records meanwhile.
 const SILENCE_MAX: Duration = TRANSFER_TIMEOUT.saturating_add(REPORT_INTERVAL);
 /// Maximum length of a report.
 const REPORT_BYTES_MAX: usize = 256 << 10;
 
-/// All that a member gives to guests, and takes from them.
+/// Serves guests on a member: sends them catalog updates and receives their traffic reports.
 #[derive(Debug, Clone)]
 pub struct GuestServer {
-    /// The invitations.
+    /// The key store, which has the invitations.
     pub store: Arc<KeyStore>,
-    /// The members.
+    /// Gossip handle, which provides the members.
     pub gossip: Handle,
-    /// The catalog.
+    /// The published view, which contains the catalog.
     pub views_rx: watch::Receiver<Arc<View>>,
-    /// Whether changes reach the catalog.
+    /// Whether this host's catalog is current.
     pub is_current_rx: watch::Receiver<bool>,
     /// Receives the calls of the guests.
     pub traffic: HostTraffic,
@@ -87,7 +87,7 @@ impl GuestServer {
         .await
     }
 
-    /// Returns the guest, while this host serves it.
+    /// Looks up the guest, and checks that this host may still serve it.
     fn judge(&self, guest: Fingerprint) -> Result<Guest, Refusal> {
         let guest = self.store.judge_guest(guest)?;
         self.is_current()
@@ -95,7 +95,7 @@ impl GuestServer {
             .ok_or(Refusal::NotServing)
     }
 
-    /// Sends news and takes reports, until this host refuses the guest.
+    /// Sends updates and receives reports until this host rejects the guest.
     async fn serve(mut self, connection: &mut PeerConnection) -> io::Result<Refusal> {
         let (mut trust_rx, mut members_rx) =
             (self.store.subscribe(), self.gossip.members_changed());
@@ -112,7 +112,7 @@ impl GuestServer {
         });
         let (mut is_reply_due, mut heard) = (false, Instant::now());
         loop {
-            // Also after each report, so the end of the invitation needs no timer.
+            // This also runs after each report, so the invitation's expiry needs no timer.
             if let Err(refusal) = self.judge(connection.peer) {
                 return Ok(refusal);
             }
@@ -140,7 +140,8 @@ impl GuestServer {
         }
     }
 
-    /// Returns the calls that a guest can have made, so that it adds no names to the figures of the cluster.
+    /// Keeps only calls to services that the guest may use, so that it cannot add arbitrary names
+    /// to the cluster's traffic stats.
     fn plausible(&self, mut calls: Vec<GuestCalls>, guest: &Guest) -> Vec<GuestCalls> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let allowed = catalog

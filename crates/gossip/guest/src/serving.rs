@@ -34,11 +34,11 @@ pub struct GuestStatus {
     pub ports: Vec<GuestPort>,
 }
 
-/// The ways of a guest to the hosts, during one connection.
+/// The network paths from a guest to the hosts, during one connection.
 pub(crate) struct Link<'a> {
     /// Name of the member.
     pub(crate) member: &'a str,
-    /// Address at which the guest reaches it.
+    /// Address at which the guest reaches the member.
     pub(crate) address: SocketAddr,
     /// The guest's own address.
     pub(crate) source: IpAddr,
@@ -46,16 +46,16 @@ pub(crate) struct Link<'a> {
     pub(crate) direct: &'a dyn Fn(&str) -> Option<SocketAddr>,
 }
 
-/// Senders of all that a guest publishes.
+/// Channels for everything that a guest publishes.
 #[derive(Debug)]
 pub struct Outputs {
-    /// The catalog, with routes by the ports of the cluster.
+    /// The catalog, with routes keyed by the cluster's ports.
     pub views_tx: watch::Sender<Arc<View>>,
-    /// The same with routes by local ports, for the proxy.
+    /// The catalog, with routes keyed by local ports, for the proxy.
     pub plane_views_tx: watch::Sender<Arc<View>>,
     /// The members of the cluster.
     pub members_tx: watch::Sender<Arc<Vec<Member>>>,
-    /// The parts that are not ready.
+    /// The readiness conditions that are still pending.
     pub awaited_tx: watch::Sender<Vec<&'static str>>,
     /// The changes of instances.
     pub changes: SharedJournal<Change>,
@@ -76,7 +76,7 @@ impl Outputs {
         }
     }
 
-    /// Returns a reader of the status, for a proxy that publishes its own at `plane_rx`.
+    /// Returns a reader of the status, for a proxy that publishes its own status on `plane_rx`.
     pub fn status_reader(&self, plane_rx: watch::Receiver<Arc<PlaneStatus>>) -> StatusReader {
         StatusReader {
             intended_rx: self.intended_tx.subscribe(),
@@ -85,7 +85,8 @@ impl Outputs {
     }
 }
 
-/// The status as the routes with this number would have it, if all ports opened.
+/// A routes version number, and the status that the guest would have with those routes if all ports
+/// could be opened.
 pub(crate) type Intended = Option<(u64, GuestStatus)>;
 
 /// Derives the outputs from the state of a guest.
@@ -101,10 +102,10 @@ pub struct Serving {
 impl Serving {
     /// Address of the local ports.
     pub const BIND: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
-    /// Their second address, which most clients try first for `localhost`.
+    /// Secondary address of the local ports, which most clients try first for `localhost`.
     pub const TWIN_BIND: IpAddr = IpAddr::V6(Ipv6Addr::LOCALHOST);
 
-    /// Creates the outputs of the guest with this line.
+    /// Creates the publisher for the guest with this join line.
     pub fn new(line: &GuestLine, forwards: Vec<PortForward>, outputs: Outputs) -> Self {
         let host = LocalHost {
             bind: Some(Self::BIND),
@@ -129,7 +130,8 @@ impl Serving {
         self.version += 1;
         let entrance = |host: &str| (link.direct)(host).unwrap_or(link.address);
         let catalog = Arc::new(mirror.snapshot(self.version, entrance, Instant::now()));
-        // Instances see it as the address of their client. The loopback address would make the guest look like their own host.
+        // Instances see this as their client's address. The loopback address would make the guest
+        // look like their own host.
         self.host.address = Some(link.source);
         self.host.tunnel_trust.expelled.clone_from(&mirror.expelled);
         self.host.homes = mirror.homes.clone();
@@ -187,7 +189,8 @@ impl Serving {
             let Some(service) = difference.after else {
                 continue;
             };
-            // The member does not say whether it is derived, and the stamp of a derived change would be the wrong time.
+            // Treat every change as derived: the member does not say which ones are, and a derived
+            // change's record timestamp would be the wrong time.
             let (before, now) = (
                 difference.before.map(AsRef::as_ref),
                 std::time::SystemTime::now(),
@@ -210,8 +213,8 @@ impl Serving {
     }
 }
 
-/// Adds the way through the member to the reserve, for each instance that the guest reaches directly. So the proxy takes it by
-/// itself when the direct way fails.
+/// For each instance that the guest reaches directly, adds the path through the member to the
+/// route's reserve. The proxy then falls back to it by itself when the direct path fails.
 fn add_detours(routes: &mut Routes, member: SocketAddr) {
     let add = |route: &mut Route| {
         let direct = route
@@ -244,7 +247,7 @@ pub struct StatusReader {
 }
 
 impl StatusReader {
-    /// Returns the status; `None` until a member has answered.
+    /// Returns the status; `None` until a member has responded.
     pub fn status(&self) -> Option<GuestStatus> {
         let (_, mut status) = self.intended_rx.borrow().clone()?;
         let plane = self.plane_rx.borrow().clone();

@@ -22,14 +22,15 @@ use crate::{
     serving::{Link, Serving},
 };
 
-/// Time between two looks at the clock and the network. They send nothing.
+/// How often to check for a clock jump or a network change. The checks send no traffic.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// Time between two looks from which the machine has slept. The monotonic clock may stand still meanwhile.
+/// A gap this long between two checks means that the machine was asleep. The monotonic clock may
+/// stop during sleep.
 const SLEEP_MIN: Duration = Duration::from_secs(3);
-/// Time for a reply, in addition to the round trips that the connection has begun with.
+/// Timeout for a reply, on top of the time that connection setup took.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(1500);
 
-/// Keeps a guest current.
+/// Keeps a guest's state up to date by following one member at a time.
 #[derive(Debug)]
 pub struct Subscriber {
     /// Finds members.
@@ -40,16 +41,16 @@ pub struct Subscriber {
     pub paths: Paths,
     /// The calls of the guest's clients.
     pub traffic: HostTraffic,
-    /// Its readings.
+    /// Traffic reports produced by `traffic`, to send to the member.
     pub calls_rx: mpsc::Receiver<Vec<GuestCalls>>,
 }
 
-/// The end of a connection.
+/// Why a connection to a member ended.
 #[derive(Debug)]
 enum Loss {
-    /// The member has ended it, or its agent has stopped.
+    /// The member closed the connection, or its agent stopped.
     Member(ConnectError),
-    /// It may be the guest's own network, for this reason. Then the tunnels are affected too.
+    /// The guest's own network may have failed, for the given reason. That affects the tunnels too.
     Network(&'static str),
 }
 
@@ -63,19 +64,19 @@ impl From<io::Error> for Loss {
     }
 }
 
-/// The reports of one connection.
+/// State of the reports sent on one connection.
 #[derive(Debug)]
 struct Reporting {
-    /// Time of the last one.
+    /// When the last report was sent.
     sent: Instant,
-    /// Whether a message of the member has followed it.
+    /// Whether the member has sent a message since that report.
     is_answered: bool,
     /// The open connections that the member knows of.
     open: Vec<GuestCalls>,
 }
 
 impl Reporting {
-    /// Returns the report for a reading, unless it has no news.
+    /// Builds the report for a traffic sample; `None` if nothing has changed.
     fn of_calls(&mut self, mut calls: Vec<GuestCalls>) -> Option<Report> {
         calls.truncate(REPORTED_MAX);
         if calls == self.open {
@@ -93,7 +94,8 @@ impl Reporting {
 }
 
 impl Subscriber {
-    /// Follows the cluster until the invitation is over, and returns the reason. The last routes stay in force between two connections.
+    /// Follows the cluster until the invitation ends, and returns the reason. The last routes stay
+    /// in effect between two connections.
     pub async fn run(mut self) -> Refusal {
         let mut mirror = None;
         let mut are_paths_doubtful = false;
@@ -102,7 +104,8 @@ impl Subscriber {
                 Ok(connection) => connection,
                 Err(refusal) => return refusal,
             };
-            // Not earlier: the address that was lost may have returned, with its connections.
+            // Recheck the tunnels only now: until this point the lost address might have come back,
+            // along with its connections.
             if std::mem::take(&mut are_paths_doubtful) {
                 self.paths.doubt();
             }
@@ -133,7 +136,7 @@ impl Subscriber {
         let mirror = mirror.get_or_insert_with(|| Mirror::new(welcome));
         mirror.apply(first);
         let (member, address) = (&connection.member, connection.address);
-        // The command announces the first member itself. A later one is news.
+        // The command prints the first member itself, so only later ones are logged at info level.
         if is_first {
             debug!(member, %address, "following a member");
         } else {
@@ -178,7 +181,7 @@ impl Subscriber {
             if let Some(report) = report {
                 let sending = timeout(REPLY_TIMEOUT, connection.transport.send(&report));
                 sending.await.map_err(io::Error::from)??;
-                // The oldest report without a reply counts.
+                // The reply timeout runs from the oldest unanswered report.
                 if std::mem::take(&mut reporting.is_answered) {
                     reporting.sent = Instant::now();
                 }
@@ -204,7 +207,7 @@ fn unless_refused(mut news: News) -> Result<News, Loss> {
     }
 }
 
-/// Checks that the connection can still work. `looked` is the time of the last look.
+/// Checks that the connection can still work. `looked` is the time of the previous check.
 fn look(
     connection: &GuestConnection,
     reporting: &Reporting,

@@ -110,7 +110,7 @@ impl Pair {
             .unwrap();
     }
 
-    /// Passes the news to the guest, and returns their text.
+    /// Sends the next update to the guest, and returns its JSON.
     fn send(&mut self) -> String {
         let catalog = Arc::new(self.state.snapshot().clone());
         let news = self
