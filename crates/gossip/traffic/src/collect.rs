@@ -1,4 +1,4 @@
-//! Questions to all agents for their calls, and this agent's answers.
+//! Queries all agents for their traffic, and responds to their queries.
 
 use std::time::{Duration, SystemTime};
 
@@ -15,18 +15,20 @@ use sys::task::blocking;
 use crate::{HostTraffic, Question, TrafficSummary, report::HostReport};
 
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Shortest time between two summaries, in all and for each host. A question takes less than 0.5 ms of processor time.
+/// Minimum time between two summaries: overall, and per host. A query takes less than 0.5 ms of CPU
+/// time.
 const REFRESH_MIN: Duration = Duration::from_secs(2);
 const REFRESH_PER_HOST: Duration = Duration::from_millis(40);
-/// Average rate of answers before compression. The summary for the page is smaller than they are.
+/// Maximum average rate of response data, before compression. The summary sent to the web page is
+/// smaller than the responses.
 const BYTES_PER_SECOND_MAX: f64 = 50_000.0;
-/// Packets of a question, apart from the answer.
+/// Bytes on the wire for one query, excluding its response.
 const QUESTION_BYTES: usize = 1000;
 
-/// Members with their answers.
+/// Members with their responses.
 pub(crate) type Peers = Vec<(Member, Result<Box<RawValue>, JoinError>)>;
 
-/// The key selects the [`Topic`].
+/// A traffic query to another agent. Its JSON key selects the [`Topic`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerQuestion {
     traffic: Question,
@@ -43,12 +45,12 @@ impl peer_query::Question for PeerQuestion {
 pub struct ClusterTraffic {
     /// Calls of this host.
     pub own: HostTraffic,
-    /// Gossip, to ask the others; `None` to read only this host's calls.
+    /// Gossip handle, used to query peers; `None` to read only this host's calls.
     pub gossip: Option<Handle>,
 }
 
 impl HostTraffic {
-    /// Returns the answer to a question of another agent.
+    /// Responds to another agent's traffic query.
     pub async fn answer(&self, question: PeerQuestion) -> Option<Box<RawValue>> {
         let mut report = self.hour().await.report(&question.traffic);
         report.guests = self.guests();
@@ -76,7 +78,7 @@ impl ClusterTraffic {
             let now = Timestamp::from(SystemTime::now());
             let window_start = now.minus(Duration::from_secs(question.window_seconds));
             for host in departed.values() {
-                // It may have returned since the snapshot.
+                // The host may have returned since the snapshot was taken.
                 if answers.iter().any(|(name, _)| *name == host.name) {
                     continue;
                 }
@@ -89,7 +91,7 @@ impl ClusterTraffic {
         .await
     }
 
-    /// Asks all other members, except those that are no Sidecar.
+    /// Queries all other members, except those that run other software such as Serf.
     async fn ask(&self, from: &str, question: &Question) -> Peers {
         let mut members = self
             .gossip
@@ -102,7 +104,7 @@ impl ClusterTraffic {
         self.ask_members(from, question, members).await
     }
 
-    /// Returns the answer or the error of each member; nothing without gossip.
+    /// Returns each member's response or error; empty without gossip.
     pub(crate) async fn ask_members(
         &self,
         from: &str,
@@ -144,11 +146,11 @@ fn transferred_bytes(own: &HostReport, peers: &Peers) -> usize {
     let of_peers: usize = answers
         .map(|answer| answer.get().len() + QUESTION_BYTES)
         .sum();
-    // The own report is part of the summary, which is sent to the page at the same rate.
+    // This host's report is part of the summary, which is sent to the web page at the same rate.
     of_peers + sys::json::encode(own).len()
 }
 
-/// Returns the time between two summaries at which they cost little, however large the cluster is.
+/// Returns a refresh interval that keeps summaries cheap, however large the cluster is.
 fn refresh(peers: usize, bytes: usize) -> Duration {
     let for_processor = REFRESH_PER_HOST.mul_f64(peers as f64);
     let for_network = Duration::from_secs_f64(bytes as f64 / BYTES_PER_SECOND_MAX);

@@ -1,7 +1,8 @@
-//! Second question for the instances of services with errors.
+//! Follow-up query for the instances of services with errors.
 //!
-//! To keep answers short, a host sends instances only for the services of which it has seen errors itself. The sum would then
-//! lack the successful calls of the other hosts, and make the instances look worse than they are.
+//! To keep responses short, a host includes instances only for services for which it has seen
+//! errors itself. The sum would then lack the other hosts' successful calls, and make the instances
+//! look worse than they are.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,8 @@ use crate::{
 };
 
 impl ClusterTraffic {
-    /// Repeats the question to the peers whose answers lack such instances. Returns the new question, and all answers.
+    /// Repeats the query to the peers whose responses lack the instances of a service with errors.
+    /// Returns the new query, and all responses.
     pub(crate) async fn follow_up(
         &self,
         from: &str,
@@ -39,7 +41,7 @@ impl ClusterTraffic {
     }
 }
 
-/// Returns the second question and its receivers.
+/// Returns the follow-up query and the members to send it to.
 fn plan(hour: &Hour, mut question: Question, peers: &Peers) -> (Question, Vec<Member>) {
     let reports = Vec::from_iter(peers.iter().filter_map(|(member, answer)| {
         let report: HostReport = sys::json::decode(answer.as_ref().ok()?.get()).ok()?;

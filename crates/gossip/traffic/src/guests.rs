@@ -1,7 +1,8 @@
-//! Calls of guests. A guest reports them to its member, which records them beside those of its own host.
+//! Calls of guests. A guest reports them to its member, which records them beside those of its own
+//! host.
 //!
-//! Only their numbers count. Times and errors would mostly describe the guest's network, and alarm the operators of a service
-//! that works.
+//! Only the call counts are used. Latencies and errors would mostly describe the guest's network,
+//! and alarm the operators of a service that works.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,15 +24,15 @@ use crate::{
 pub struct GuestCalls {
     /// Name of the service.
     pub service: String,
-    /// Kind of the calls.
+    /// Whether the calls are requests or connections.
     pub unit: Unit,
-    /// Their number since the last report.
+    /// Number of calls since the last report.
     pub total: u32,
     /// Connections that are open now.
     pub open: u32,
 }
 
-/// Returns the report of a guest for one reading of its proxy.
+/// Builds a guest's report from one sample of its proxy.
 pub(crate) fn report_of(sample: &Sample) -> Vec<GuestCalls> {
     let mut both = sample.calls.clone();
     both.add(sample.open.rows());
@@ -46,10 +47,10 @@ pub(crate) fn report_of(sample: &Sample) -> Vec<GuestCalls> {
         .collect()
 }
 
-/// The reports that a member has received.
+/// The guest reports that a member has received.
 #[derive(Debug, Default)]
 pub(crate) struct Reports {
-    /// Calls that no reading has yet.
+    /// Reported calls that have not been added to a sample yet.
     calls: Table,
     /// Name and open connections of each connected guest, by the number of its [`GuestTraffic`].
     connected: BTreeMap<u64, (String, Table)>,
@@ -57,7 +58,7 @@ pub(crate) struct Reports {
 }
 
 impl Reports {
-    /// Moves the calls to a reading.
+    /// Moves the reported calls into a sample.
     pub(crate) fn add_to(&mut self, sample: &mut Sample) {
         sample.calls.add(std::mem::take(&mut self.calls).rows());
         for (_, open) in self.connected.values() {

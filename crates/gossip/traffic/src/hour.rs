@@ -11,26 +11,27 @@ use crate::{
 
 /// Maximum memory of the slices. Beyond it, the oldest ones are dropped early.
 const HOUR_BYTES_MAX: usize = 16 << 20;
-/// Part of it for the figures of instances. Beyond it, the oldest slices lose them, so that they keep their callers.
+/// The share of [`HOUR_BYTES_MAX`] for per-instance stats. Beyond it, the oldest slices drop those
+/// stats, so that they can keep their callers.
 const INSTANCE_BYTES_MAX: usize = HOUR_BYTES_MAX / 2;
 const LIFESPAN: Duration = Duration::from_secs(3600);
-/// Length of slices from an age on: about 70 slices in all.
+/// Pairs of minimum age and slice length. This gives about 70 slices in all.
 const RESOLUTIONS: [(Duration, Duration); 3] = [
     (Duration::from_secs(600), Duration::from_secs(300)),
     (Duration::from_secs(60), CURVE_STEP),
     (Duration::ZERO, Duration::from_secs(2)),
 ];
 
-/// Clones share the tables.
+/// The last hour of one host's calls, as time slices. Clones share the tables.
 #[derive(Debug, Clone)]
 pub(crate) struct Hour {
-    /// Without gaps, the oldest first.
+    /// Contiguous time slices, oldest first.
     slices: VecDeque<Slice>,
-    /// Time of the last reading.
+    /// Time of the last sample.
     pub(crate) end: Instant,
-    /// Figures of that moment: open connections, overdue requests and closed ports.
+    /// Gauges from the last sample: open connections, overdue requests and closed ports.
     open: Arc<Table>,
-    /// Reason why a data plane could not be read then.
+    /// Why a data plane could not be read for the last sample.
     pub(crate) trouble: Option<String>,
 }
 
@@ -39,14 +40,14 @@ struct Slice {
     length: Duration,
     calls: Arc<Table>,
     bytes: usize,
-    /// Their part for instances; `None` if those were dropped.
+    /// The part of `bytes` used by per-instance stats; `None` if those were dropped.
     instance_bytes: Option<usize>,
 }
 
-/// Result of one reading of all data planes.
+/// Result of reading all data planes once.
 #[derive(Debug, Default)]
 pub(crate) struct Sample {
-    /// Calls since the reading before, without open connections.
+    /// Calls since the previous sample, without open connections.
     pub(crate) calls: Table,
     pub(crate) open: Table,
     pub(crate) trouble: Option<String>,

@@ -26,31 +26,33 @@ use crate::{
     totals::{Total, Totals},
 };
 
-/// Range of the time between two readings without a question. Within it, readings take a hundredth of the time.
+/// Bounds on the interval between two unrequested samples. Within them, the interval is chosen so
+/// that sampling takes 1 % of the time.
 const INTERVAL_MIN: Duration = Duration::from_secs(10);
 const INTERVAL_MAX: Duration = Duration::from_secs(60);
 const INTERVAL_FACTOR: u32 = 100;
-/// Shortest time between two readings for questions. They take a fifth of the time at most.
+/// Minimum time between two samples taken for queries. Such sampling takes at most a fifth of the
+/// time.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_FACTOR: u32 = 5;
 /// Time for discovery to report a container that has already made its first call.
 const DISCOVERY_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for which a question waits for a new reading.
+/// How long a query waits for a new sample.
 const READING_TIMEOUT: Duration = Duration::from_millis(1500);
-/// The same for a probe, which outlasts the timeouts of the data planes.
+/// How long a probe waits for a new sample; longer than the data planes' own timeouts.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Calls of this host. Clones share them.
+/// Handle to this host's recorded traffic. Clones share the data.
 #[derive(Debug, Clone)]
 pub struct HostTraffic {
     hour_tx: watch::Sender<Hour>,
     totals: Arc<Mutex<Totals>>,
     guests: Arc<Mutex<guests::Reports>>,
-    /// Asks for a reading.
+    /// Asks the recorder to take a sample.
     wanted: Arc<Notify>,
 }
 
-/// Inputs of the task.
+/// The task that samples the data planes' traffic.
 #[derive(Debug)]
 pub struct Recorder {
     /// The newest routes.
@@ -59,7 +61,7 @@ pub struct Recorder {
     pub sources_rx: watch::Receiver<Sources>,
     /// The data planes.
     pub planes: Reports,
-    /// On a guest: receives the report of each reading, as far as it has room.
+    /// On a guest: receives a report for each sample. Reports are dropped if the channel is full.
     pub member_tx: Option<mpsc::Sender<Vec<GuestCalls>>>,
 }
 
@@ -75,7 +77,7 @@ impl Default for HostTraffic {
 }
 
 impl HostTraffic {
-    /// Returns the counts of each service until the last reading, and asks for another one.
+    /// Returns each service's counts up to the last sample, and requests a new sample.
     pub fn totals(&self, routes: &Routes) -> BTreeMap<String, Total> {
         self.refresh();
         let mut totals = lock(&self.totals).clone();
@@ -83,7 +85,7 @@ impl HostTraffic {
         totals.0
     }
 
-    /// Asks for a reading.
+    /// Requests a new sample.
     pub fn refresh(&self) {
         self.wanted.notify_one();
     }
@@ -98,18 +100,18 @@ impl HostTraffic {
         lock(&self.guests).names()
     }
 
-    /// Whether all data planes answered at the last reading.
+    /// Whether all data planes responded when last sampled.
     pub fn is_complete(&self) -> bool {
         self.hour_tx.borrow().trouble.is_none()
     }
 
-    /// Returns the last hour until now or, if the data planes are slow, until the last reading.
+    /// Returns the last hour until now or, if the data planes are slow, until the last sample.
     pub(crate) async fn hour(&self) -> Hour {
         self.await_reading(READING_TIMEOUT).await;
         self.hour_tx.borrow().clone()
     }
 
-    /// Reads the data planes now, so that one that hangs is noticed.
+    /// Samples the data planes now, so that a hung one is noticed.
     pub async fn probe(&self) {
         self.await_reading(PROBE_TIMEOUT).await;
     }
@@ -118,14 +120,14 @@ impl HostTraffic {
         let requested = Instant::now();
         let mut hour_rx = self.hour_tx.subscribe();
         self.refresh();
-        // A reading that began before the request does not have all calls until now.
+        // A sample that began before the request would miss the latest calls.
         let reading = hour_rx.wait_for(|hour| hour.end >= requested);
         let _ = timeout(within, reading).await;
     }
 }
 
 impl Recorder {
-    /// Records without end.
+    /// Samples and records the traffic. Never returns.
     pub async fn run(mut self, traffic: HostTraffic) {
         let mut unnamed = BTreeSet::new();
         loop {
@@ -139,7 +141,7 @@ impl Recorder {
             let (readout, trouble) = self.planes.take_calls(reading).await;
             let took = began.elapsed();
             let calls = readout.calls;
-            // The view may have changed during the reading.
+            // The view may have changed while sampling.
             let newest = self.views_rx.borrow().clone();
             lock(&traffic.totals).record(&calls, &newest.routes);
             let containers = self.wait_for_names(&calls, &unnamed).await;
@@ -158,14 +160,15 @@ impl Recorder {
             traffic
                 .hour_tx
                 .send_modify(|hour| hour.record(began, sample));
-            // The pause may last a minute, and must not keep old views in memory.
+            // The wait may last a minute, and must not keep old views in memory.
             drop((calls, view, newest));
             self.pause(&traffic, began, took, has_host_network).await;
         }
     }
 
-    /// Gives discovery time to report the containers of new callers, and returns the containers. `unnamed` are the
-    /// sources that had no name at the last reading: they are no new containers, so they delay no further reading.
+    /// Gives discovery time to report the containers of new callers, and returns the containers.
+    /// `unnamed` are the sources that had no name in the last sample: they are not new containers,
+    /// so they do not delay further samples.
     async fn wait_for_names(
         &mut self,
         calls: &[Calls],
@@ -179,7 +182,7 @@ impl Recorder {
         self.sources_rx.borrow().containers.clone()
     }
 
-    /// Waits until the next reading is due. The other arguments describe the last one.
+    /// Waits until the next sample is due. The other arguments describe the last one.
     async fn pause(
         &mut self,
         traffic: &HostTraffic,
@@ -189,7 +192,7 @@ impl Recorder {
     ) {
         let interval = (took * INTERVAL_FACTOR).clamp(INTERVAL_MIN, INTERVAL_MAX);
         let question = async {
-            // A question that arrives during this sleep is not lost: `Notify` keeps one permit.
+            // A query that arrives during this sleep is not lost: `Notify` keeps one permit.
             sleep_until(began + PAUSE_MIN.max(took * PAUSE_FACTOR)).await;
             traffic.wanted.notified().await;
         };
@@ -202,7 +205,8 @@ impl Recorder {
         tokio::select! {
             () = sleep_until(began + interval) => {}
             () = question => {}
-            // The proxy learns of this change only with a reading. `false` means that discovery has ended.
+            // The proxy learns of this change only when it is sampled. `false` means that discovery
+            // has stopped.
             true = host_network_changed => {}
         }
     }
@@ -235,7 +239,8 @@ fn idle_caller(kind: CallerKind, name: &str) -> CallerRow {
     }
 }
 
-/// Sorts calls by service and caller: those since the last reading into `calls`, the current state into `open`.
+/// Groups calls by service and caller: those since the last sample go into `calls`, the current
+/// state into `open`.
 fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
     let mut sample = Sample::default();
     for calls in calls {
@@ -283,7 +288,7 @@ fn sample(calls: &[Calls], containers: &Containers, host: &str) -> Sample {
 fn add_instance(sample: &mut Sample, calls: InstanceCalls, catalog: &Snapshot) {
     let name = calls.name;
     let unit = Unit::default();
-    // An instance that has gone keeps a record for hours.
+    // The record of a removed instance is kept for hours, so its version is still known.
     let record = catalog.service(&name.host, &name.id);
     let version = record.map_or("", |record| record.image_tag());
     let mut row = InstanceRow {

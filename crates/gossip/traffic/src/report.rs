@@ -1,4 +1,4 @@
-//! Question and answer between agents. Keys may be added, but never changed.
+//! The traffic query and response exchanged between agents. Keys may be added, but never changed.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -6,20 +6,22 @@ use serde::{Deserialize, Serialize};
 
 use crate::table::ServiceRow;
 
-/// Times that a summary can cover, by name, in seconds. They are few, so that all readers share the summaries.
+/// The time windows that a summary can cover, as name and seconds. There are only a few, so that
+/// all readers can share summaries.
 pub const WINDOWS: [(&str, u64); 4] = [("10s", 10), ("1m", 60), ("10m", 600), ("1h", 3600)];
-/// Length and number of the steps of a curve.
+/// Length and number of the steps in a rate curve.
 pub(crate) const CURVE_STEP: Duration = Duration::from_secs(20);
 pub(crate) const CURVE_STEPS: usize = 30;
 
 /// Request for the calls of a host.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Question {
-    /// Only calls of this last time.
+    /// Only calls within this many most recent seconds.
     pub window_seconds: u64,
     /// Only calls to this service.
     pub service: Option<String>,
-    /// Services whose instances are wanted, besides that one and those with errors on the host that answers.
+    /// Services whose instances are wanted, in addition to `service` and those with errors on the
+    /// responding host.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) instances_of: BTreeSet<String>,
 }
@@ -39,20 +41,20 @@ impl Question {
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct HostReport {
-    /// Time in which they were made.
+    /// Length of the period that the report covers, in seconds.
     pub(crate) seconds: f64,
-    /// Time that the figures of instances cover, if it is shorter.
+    /// The period that the per-instance stats cover, if it is shorter.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(crate) instance_seconds: Option<f64>,
     /// Reason why a data plane cannot be read.
     pub(crate) trouble: Option<String>,
     pub(crate) services: Vec<ServiceRow>,
-    /// Names of the guests that are connected to it now.
+    /// Names of the guests currently connected to the host.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) guests: Vec<String>,
 }
 
-/// Rounds to a number of significant digits, which keeps documents short.
+/// Rounds to a number of significant digits, which keeps the JSON short.
 pub(crate) fn significant(number: f64, digits: i32) -> f64 {
     if !number.is_normal() {
         return 0.0;

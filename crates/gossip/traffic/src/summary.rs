@@ -15,7 +15,7 @@ use crate::{
     table::{CallerKind, CallerRow, InstanceRow, ServiceRow, Table},
 };
 
-/// Share and number of errors from which the calls of a service, version or instance count as failing.
+/// Minimum share and number of errors at which a service, version or instance counts as failing.
 const FAILING_SHARE: f64 = 0.05;
 const FAILING_ERRORS: u64 = 3;
 
@@ -185,7 +185,7 @@ impl TrafficSummary {
         let mut instance_rates = HashMap::new();
         for report in answers.iter().flat_map(|(_, report)| report) {
             table.add(&report.services);
-            // Each host has observed a time of its own, so rates add up, not totals.
+            // Each host covers a different period, so add up the rates rather than the totals.
             for row in &report.services {
                 for caller in &row.callers {
                     let rate = rates.entry((&*row.name, caller.kind, &*caller.name));
@@ -224,7 +224,8 @@ impl TrafficHost {
         let empty = HostReport::default();
         let report = answer.as_ref().unwrap_or(&empty);
         let mut callers = report.services.iter().flat_map(|row| &row.callers);
-        // Only data planes without callers lack times. Requests of others have none until their responses begin.
+        // Only data planes that cannot identify callers lack latencies. On others, a request just
+        // has no latency until its response begins.
         let is_untimed = |row: &ServiceRow| {
             let is_unknown = |caller: &CallerRow| caller.kind == CallerKind::Unknown;
             let has_unknown = row.sum(|caller| caller.total * u64::from(is_unknown(caller))) > 0;
@@ -329,7 +330,7 @@ impl InstanceTraffic {
     }
 }
 
-/// Returns the share of the errors in the calls that can have one.
+/// Returns the error rate among the calls whose errors can be observed.
 fn error_share(errors: u64, total: u64, unobserved: u64) -> Option<f64> {
     // A call may fail in the window although it began before.
     let observed = total.saturating_sub(unobserved).max(errors);

@@ -1,15 +1,15 @@
 //! Calls by service and caller. Pure. Tables of different times or hosts add up.
 //!
-//! The rows are also part of the answers between agents: keys may be added, but never changed.
+//! The rows are also part of the responses between agents: keys may be added, but never changed.
 
 use proxy::calls::{Histogram, Unit, Unseen};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Memory that the allocator needs beside each block.
+/// Allocator overhead per heap block.
 const BLOCK_BYTES: usize = 24;
 
-/// Services in the order of their names.
+/// Traffic rows, one per service, sorted by name.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub(crate) struct Table(Vec<ServiceRow>);
 
@@ -19,20 +19,20 @@ pub(crate) struct ServiceRow {
     pub(crate) name: String,
     pub(crate) unit: Unit,
     pub(crate) latency: Histogram,
-    /// In the order of kind and name.
+    /// Sorted by kind and name.
     pub(crate) callers: Vec<CallerRow>,
-    /// Rates of the last ten minutes; only in answers.
+    /// Call rates over the last ten minutes; only set in responses.
     pub(crate) curve: Vec<f32>,
     /// Errors that the data planes cannot see. Older agents do not send the key.
     #[serde(default = "unseen_by_older_agent")]
     pub(crate) unseen: Unseen,
-    /// Calls of which they see no error at all.
+    /// Calls for which the data planes cannot see errors at all.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) unobserved: u64,
-    /// Requests that are overdue now. The latency has their times so far.
+    /// Requests that are overdue now. `latency` includes their time so far.
     #[serde(skip_serializing_if = "is_zero")]
     pub(crate) waiting: u64,
-    /// In the order of host, ID and version.
+    /// Sorted by host, ID and version.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub(crate) instances: Vec<InstanceRow>,
 }
@@ -65,7 +65,8 @@ fn is_zero(count: &u64) -> bool {
 pub(crate) struct CallerRow {
     pub(crate) kind: CallerKind,
     pub(crate) name: String,
-    /// Whether the host is a guest. Older agents would read a new kind as unknown.
+    /// Whether the host is a guest. A flag rather than a new `kind`, which older agents would read
+    /// as unknown.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub(crate) guest: bool,
     pub(crate) total: u64,
@@ -147,7 +148,7 @@ impl Table {
         }
     }
 
-    /// Allocated memory of the instances.
+    /// Heap memory used by the instance rows, in bytes.
     pub(crate) fn instance_bytes(&self) -> usize {
         let instances = self.0.iter().flat_map(|row| &row.instances);
         let bytes = instances.map(|row| {
@@ -157,7 +158,7 @@ impl Table {
         bytes.sum()
     }
 
-    /// Allocated memory.
+    /// Heap memory used by the table, in bytes.
     pub(crate) fn heap_bytes(&self) -> usize {
         let text = |text: &String| text.capacity() + BLOCK_BYTES;
         let row = |row: &ServiceRow| {
@@ -204,19 +205,20 @@ impl ServiceRow {
         self.callers.iter().any(|caller| caller.errors > 0)
     }
 
-    /// Returns the sum of one figure over all callers.
+    /// Returns the sum of one counter over all callers.
     pub(crate) fn sum(&self, figure: impl Fn(&CallerRow) -> u64) -> u64 {
         self.callers.iter().map(figure).fold(0, u64::saturating_add)
     }
 }
 
 impl InstanceRow {
-    /// An instance of a static file may keep its ID with another version.
+    /// The row's sort key. It includes the version, because a static instance may keep its ID
+    /// across versions.
     pub(crate) fn key(&self) -> [&str; 3] {
         [&self.host, &self.id, &self.version]
     }
 
-    /// Adds the figures of another row.
+    /// Adds the counts of another row.
     pub(crate) fn add(&mut self, other: &Self) {
         self.waiting = self.waiting.saturating_add(other.waiting);
         self.total = self.total.saturating_add(other.total);

@@ -13,7 +13,7 @@ const SERVICES_MAX: usize = 10_000;
 pub struct Total {
     /// Number of calls.
     pub calls: u64,
-    /// Those that failed.
+    /// Number of failed calls.
     pub errors: u64,
 }
 
@@ -22,7 +22,7 @@ pub struct Total {
 pub(crate) struct Totals(pub(crate) BTreeMap<String, Total>);
 
 impl Totals {
-    /// Adds a reading, and forgets the services that have neither an entry in it nor a route.
+    /// Adds a sample, and forgets the services that have neither an entry in it nor a route.
     pub(crate) fn record(&mut self, reading: &[Calls], routes: &Routes) {
         let mut current: HashSet<_> = routed(routes).collect();
         current.extend(reading.iter().map(|calls| calls.service.as_str()));
@@ -35,7 +35,8 @@ impl Totals {
         }
     }
 
-    /// Adds the services without calls. A series that began with its first error would not show that as an increase.
+    /// Adds zero counts for services without calls. A metric series that started with its first
+    /// error would not show it as an increase.
     pub(crate) fn add_idle(&mut self, routes: &Routes) {
         for name in routed(routes) {
             self.entry(name);
