@@ -1,4 +1,4 @@
-//! Questions to other agents: for their history, and for the evidence of a failed check.
+//! Queries to other agents: for their history, and for the details of a failed health check.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,11 +12,11 @@ use tokio::sync::watch;
 
 use crate::{Event, History, merge::Report, recorder::failure};
 
-/// Maximum number of events in an answer.
+/// Maximum number of events in a response.
 pub const EVENTS_MAX: usize = 1000;
 /// Maximum number of agents that are asked.
 const HOSTS_MAX: usize = 256;
-/// Timeout for an answer.
+/// Timeout for a peer's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// Request for events.
@@ -35,13 +35,13 @@ impl Question {
     }
 }
 
-/// Question to another agent. Its answer has the same key.
+/// A query to another agent. Its response uses the same JSON key.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerQuestion {
-    /// Events.
+    /// Request for events.
     History(Question),
-    /// The evidence of the last failed check of an instance of the asked host.
+    /// Request for the details of the last failed check of an instance on the queried host.
     Failure { host: String, id: String },
 }
 
@@ -51,7 +51,7 @@ impl peer_query::Question for PeerQuestion {
     type Answer = PeerAnswer;
 }
 
-/// Answer of another agent.
+/// Another agent's response to a [`PeerQuestion`].
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum PeerAnswer {
@@ -59,7 +59,7 @@ pub enum PeerAnswer {
     Failure(Option<String>),
 }
 
-/// Returns the answer to a question of another agent.
+/// Responds to another agent's query.
 pub fn answer(
     history: &History,
     checks_rx: &watch::Receiver<Checks>,
@@ -73,8 +73,9 @@ pub fn answer(
     }
 }
 
-/// Returns the evidence of the last failed check of an instance of this host. The history has that of the first
-/// failure, and is needed if the instance has passed a check since, or has none yet after a restart of the agent.
+/// Returns the details of the last failed check of a local instance. Falls back to the history,
+/// which has the first failure, if the instance has passed a check since, or has not been checked
+/// since the agent restarted.
 fn last_failure(
     history: &History,
     checks_rx: &watch::Receiver<Checks>,
@@ -85,12 +86,12 @@ fn last_failure(
     latest.or_else(|| history.last_failure(host, id))
 }
 
-/// Histories of the agents.
+/// The histories collected from all agents.
 #[derive(Debug, Clone)]
 pub struct Collected {
     /// The histories, this agent's first.
     pub reports: Vec<Report>,
-    /// Names of members without an answer, sorted.
+    /// Names of the members that did not respond, sorted.
     pub unanswered: Vec<String>,
 }
 
@@ -99,12 +100,12 @@ pub struct Collected {
 pub struct ClusterHistory {
     /// History of this agent.
     pub own: Arc<History>,
-    /// Gossip, to ask the others; `None` to read only this agent's history.
+    /// Gossip handle, used to query peers; `None` to read only this agent's history.
     pub gossip: Option<Handle>,
 }
 
 impl ClusterHistory {
-    /// Asks all agents.
+    /// Queries all agents for their events.
     pub async fn collect(&self, snapshot: &Snapshot, question: &Question) -> Collected {
         let own = Report {
             from: snapshot.hostname.to_string(),
@@ -129,8 +130,8 @@ impl ClusterHistory {
         collected
     }
 
-    /// Returns the evidence of the last failed check of an instance, which its host has. `checks_rx` has the checks of this
-    /// host.
+    /// Fetches the details of an instance's last failed check from its host. `checks_rx` has this
+    /// host's checks.
     pub async fn last_failure(
         &self,
         checks_rx: &watch::Receiver<Checks>,

@@ -1,11 +1,11 @@
-//! An event, as one agent has observed it. The serialised form is that of the history file and of answers to peers:
-//! fields may be added, but never changed.
+//! An event, as one agent has observed it. The serialised form is that of the history file and of
+//! responses to peers: fields may be added, but never changed.
 
 use catalog::{AddressChange, Service, Status, Timestamp};
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
 
-/// Maximum length of the evidence of a failed check, in bytes.
+/// Maximum length of the details of a failed check, in bytes.
 const REASON_BYTES_MAX: usize = 300;
 
 /// An event.
@@ -98,7 +98,7 @@ pub enum HostState {
 }
 
 impl Event {
-    /// The event of an instance with this record, known to this agent at `observed`.
+    /// Creates the event for an instance's record, which this agent learned of at `observed`.
     pub fn of_instance(
         service: &Service,
         previous: Status,
@@ -125,7 +125,7 @@ impl Event {
         }
     }
 
-    /// The event of a member that has changed its state.
+    /// Creates the event for a member that has changed its state.
     pub fn of_host(name: &str, state: HostState, at: Timestamp) -> Self {
         Self {
             at,
@@ -144,7 +144,7 @@ impl Event {
     }
 }
 
-/// Truncates the evidence of a check.
+/// Truncates the details of a failed check to [`REASON_BYTES_MAX`].
 fn shortened(reason: &str) -> String {
     reason[..reason.floor_char_boundary(REASON_BYTES_MAX)].to_owned()
 }

@@ -1,5 +1,5 @@
-//! The journal on disk: one JSON object per line, the version of the format first. New events are appended. When most of
-//! the lines are old, the file is written anew.
+//! The journal on disk: one JSON object per line, the version of the format first. New events are
+//! appended. When most of the lines are old, the file is rewritten.
 
 use std::{fs::OpenOptions, io::Write as _, sync::Arc};
 
@@ -10,7 +10,7 @@ use crate::{Event, History, store::EVENTS_MAX};
 const FILE: StateFile = StateFile {
     name: "history.jsonl",
     version: 1,
-    // All lines at their longest.
+    // Fits the maximum number of lines at their maximum length.
     bytes_max: 64 << 20,
     kind: Kind::Plain,
     loss: "the history of the agent lacks earlier events",
@@ -28,7 +28,7 @@ pub(super) fn load(directory: &StateDirectory) -> Vec<Event> {
     events.unwrap_or_default()
 }
 
-/// Cursor of the file in the journal.
+/// How much of the journal has been written to the file.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Written {
     cursor: u64,
@@ -36,8 +36,8 @@ pub(super) struct Written {
     lines: usize,
 }
 
-/// Appends the events after the cursor, or writes the file anew. There is no cursor at the start and after an error: the
-/// end of the file may be incomplete, so nothing can be appended. Blocks.
+/// Appends the events after the cursor, or rewrites the file. There is no cursor at the start and
+/// after an error: the end of the file may be incomplete, so nothing can be appended. Blocks.
 pub(super) fn write(
     directory: &StateDirectory,
     history: &History,

@@ -13,7 +13,8 @@ use serde::{Deserialize, Serialize};
 
 use super::event::{Event, Incident};
 
-/// Agents notice the loss of a host one after the other. Within this time, it is one event, unless an agent notices it again.
+/// Agents notice the loss of a host at different times. Observations within this window count as
+/// one event, unless the same agent notices it twice.
 const SAME_LOSS_WITHIN: Duration = Duration::from_secs(60);
 
 /// An event of the cluster.
@@ -43,7 +44,7 @@ pub struct Reached {
 pub struct Report {
     /// Name of the agent's host.
     pub from: String,
-    /// Its events, oldest first.
+    /// The agent's events, oldest first.
     pub events: Vec<Arc<Event>>,
 }
 
@@ -55,8 +56,8 @@ enum EventKey {
     Roster(Timestamp, String, u8),
 }
 
-/// Returns the events of all reports in the order of time, the newest `events_max`. With a service, events of hosts are
-/// included only if the host has an event of the service.
+/// Returns the newest `events_max` events of all reports, oldest first. If `service` is given, host
+/// events are included only for hosts with an event of that service.
 pub fn merge(reports: &[Report], service: Option<&str>, events_max: usize) -> Vec<ClusterEvent> {
     let losses = losses(reports);
     let mut merged: BTreeMap<EventKey, ClusterEvent> = BTreeMap::new();
@@ -111,7 +112,7 @@ impl ClusterEvent {
             if other_reason.is_some() {
                 reason.clone_from(other_reason);
             }
-            // Agents before 0.8.0 record none.
+            // Agents before 0.8.0 do not record address changes.
             if address_changes.is_empty() {
                 address_changes.clone_from(other_changes);
             }
@@ -146,7 +147,8 @@ fn losses(reports: &[Report]) -> Losses {
     changes.collect()
 }
 
-/// Returns the first time of each group.
+/// Groups the observations of one kind of state change into events, and returns the first time of
+/// each.
 fn first_times(mut observed: Vec<(Timestamp, &str)>) -> Vec<Timestamp> {
     observed.sort_unstable();
     let mut firsts: Vec<Timestamp> = Vec::new();
@@ -173,7 +175,8 @@ fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
             previous,
             ..
         } => {
-            // The agents derive it from the loss or the return of the host, each at its own time. That is an event itself.
+            // Skip derived changes: each agent derives them at its own time from the loss or return
+            // of the host, which is an event itself.
             let is_derived =
                 event.delay_us.is_none() && [status, previous].contains(&&Status::Tombstone);
             let key =
@@ -187,7 +190,7 @@ fn identify(event: &Event, losses: &Losses) -> Option<(EventKey, Option<u64>)> {
             let key = EventKey::Host(event.host.clone(), *state as u8, number);
             Some((key, u64::try_from(event.at.since(*first).as_micros()).ok()))
         }
-        // No agent reports these.
+        // Home events come from the homes table, so no agent's journal has them.
         Incident::Home { .. } => None,
         Incident::Roster { action, .. } => Some((
             EventKey::Roster(event.at, event.host.clone(), *action as u8),

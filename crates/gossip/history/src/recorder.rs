@@ -34,13 +34,13 @@ pub struct Recorder {
     pub checks_rx: watch::Receiver<Checks>,
 }
 
-/// Returns the evidence of the last check of an instance of this host, if it has failed.
+/// Returns the details of a local instance's last check, if that check failed.
 pub(super) fn failure(checks: &Checks, id: &str) -> Option<String> {
     let last = checks.by_instance.get(id)?.last.as_ref()?;
     (!last.healthy).then(|| evidence_text(last))
 }
 
-/// The evidence of a failed check in one line: its summary, and the beginning of the output.
+/// Formats a failed check as one line: its summary, followed by its output.
 fn evidence_text(evidence: &CheckEvidence) -> String {
     let output = evidence.output.lines().map(str::trim);
     let output: Vec<&str> = output.filter(|line| !line.is_empty()).collect();
@@ -61,7 +61,7 @@ impl Recorder {
         Arc::new(History::of(events, now()))
     }
 
-    /// Records events until `shutdown`. Instances found at the start are no events.
+    /// Records events until `shutdown`. Instances found at the start do not count as events.
     pub async fn run(
         mut self,
         history: Arc<History>,
@@ -93,7 +93,8 @@ impl Recorder {
                     continue;
                 }
                 change = self.changes.next() => match change {
-                    // The writer publishes a view before its changes, so the snapshot has some that only now arrive.
+                    // The writer publishes a view before its changes, so the initial snapshot may
+                    // already include changes that arrive only now.
                     Some(Ok(change)) if change.time <= snapshot.last_changed => continue,
                     Some(Ok(change)) => self.event_of(&change),
                     Some(Err(Missed(missed))) => {
@@ -123,7 +124,8 @@ impl Recorder {
     fn event_of(&self, change: &Change) -> Event {
         let service = &change.service;
         let is_own = service.hostname == *self.views_rx.borrow().catalog.hostname;
-        // An instance that crashes beside others of its service ends at once. One that was removed has no check any more.
+        // Include tombstones: an instance that crashes while others of its service run gets one
+        // immediately. An instance that was removed has no check any more.
         let has_failed = is_own && matches!(service.status, Status::Unhealthy | Status::Tombstone);
         let reason = has_failed.then(|| failure(&self.checks_rx.borrow(), &service.id));
         let mut event = Event::of_instance(
@@ -134,7 +136,7 @@ impl Recorder {
             now(),
         );
         if change.derived {
-            // The stamp is that of the last record and not of the change.
+            // The record's timestamp is not the time of a derived change.
             (event.at, event.delay_us) = (now(), None);
         }
         event

@@ -12,7 +12,7 @@ use crate::{Event, Incident};
 
 /// Time for which events are kept.
 pub const LIFESPAN: Duration = Duration::from_secs(24 * 3600);
-/// Maximum number of events: 2 MB.
+/// Maximum number of events kept, about 2 MB.
 pub(crate) const EVENTS_MAX: usize = 10_000;
 
 /// Journal that the recorder writes and all others read.
@@ -63,7 +63,7 @@ impl History {
         events
     }
 
-    /// Returns the evidence with which an instance last became unhealthy.
+    /// Returns the details of the failed check with which an instance last became unhealthy.
     pub(super) fn last_failure(&self, host: &str, id: &str) -> Option<String> {
         self.newest(host, id, |_, reason| reason.clone())
     }
@@ -87,7 +87,7 @@ impl History {
                     Vec::new(),
                     now,
                 );
-                // It was not observed.
+                // This agent did not observe the change, so there is no delay to report.
                 let delay_us = None;
                 missed.push(Event { delay_us, ..event });
             }
@@ -96,7 +96,8 @@ impl History {
         missed
     }
 
-    /// Searches the statuses of an instance and their evidence, newest first.
+    /// Searches an instance's events, newest first, and returns the first value that `pick`
+    /// extracts from a status and its failure details.
     fn newest<T>(
         &self,
         host: &str,
