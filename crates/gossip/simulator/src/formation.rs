@@ -26,13 +26,13 @@ const CLUSTER_NAME: &str = "simulated";
 /// The correct wall clock time at the start: 2026-01-01T00:00:00Z, in seconds since 1970.
 const EPOCH_S: u64 = 1_767_225_600;
 
-/// Room for times before the start of the simulation: some states of the hosts began earlier.
+/// Headroom before the start of the simulation, because some host state dates from earlier.
 const HISTORY: Duration = Duration::from_secs(2 * 3600);
 
 /// Maximum number of seed hosts, which are the first ones.
 pub(super) const SEEDS: usize = 3;
 
-/// See the module documentation.
+/// A simulated cluster: hosts with services on a virtual network.
 #[derive(Debug)]
 pub(super) struct Cluster {
     /// The hosts and their links; advances virtual time and injects faults.

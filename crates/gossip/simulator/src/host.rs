@@ -77,9 +77,9 @@ pub(super) struct Host {
 /// Settings of a [`Host`].
 #[derive(Debug)]
 pub(super) struct HostSettings {
-    /// Its number in the network.
+    /// The host's number in the network.
     pub(super) id: HostId,
-    /// Its clock.
+    /// The host's wall clock.
     pub(super) clock: WallClock,
     /// Seeds to join after a restart.
     pub(super) seeds: Rc<[SocketAddr]>,
@@ -278,7 +278,7 @@ impl Application for Host {
         let mut requests = Vec::new();
         if self.join_at.is_some_and(|at| at <= now) {
             if self.join_attempted {
-                // No seed has answered so far. Announce the services anyway.
+                // No seed has responded so far. Announce the services anyway.
                 self.join_done(now);
             }
             self.join_attempted = true;

@@ -24,7 +24,7 @@ const SPREAD_TOP: f64 = 110.0;
 const TRAFFIC_TOP: f64 = 420.0;
 const PANEL_HEIGHT: f64 = 230.0;
 
-/// Shares of the hosts whose times are printed, with their names.
+/// The shares of hosts whose arrival times are printed, each with its label.
 const MARKS: [(f64, &str); 3] = [(0.5, "50 %"), (0.99, "99 %"), (0.999, "99.9 %")];
 /// Maximum number of points in a line of the traffic panel: more cannot be told apart.
 const POINTS_MAX: usize = 400;

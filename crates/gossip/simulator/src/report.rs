@@ -24,7 +24,7 @@ pub use spread::SpreadRecorder;
 pub struct Report {
     /// Settings of the simulation.
     pub settings: Settings,
-    /// Phases with an awaited event, in order.
+    /// The phases in which the scenario waited for an event, in order.
     pub phases: Vec<Phase>,
     /// Spread of the changes; `None` if the scenario makes none.
     pub spread: Option<Spread>,
@@ -77,7 +77,7 @@ impl Settings {
     }
 }
 
-/// An awaited event.
+/// An event that the scenario waited for, and how long it took.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct Phase {
     /// Description of the event, for people.
@@ -97,7 +97,7 @@ pub struct Spread {
     pub hosts_to_reach: usize,
     /// Pairs in which the host received the change within the run.
     pub heard: u64,
-    /// Pairs in which it did not.
+    /// Pairs in which the host did not receive the change.
     pub missing: u64,
     /// Delay from a change to its arrival at a host, in milliseconds, over the pairs with an arrival; `None` if there
     /// are none. All values but the maximum are rounded up by at most 0.1 ms (below 100 ms) or 1 %.
@@ -116,7 +116,7 @@ pub struct Spread {
 }
 
 impl Spread {
-    /// Tells people how many changes have reached every host.
+    /// Describes how many changes have reached every host.
     pub(super) fn reach(&self) -> String {
         let everywhere = units::count(self.changes_everywhere as u64);
         let changes = units::counted(self.changes, "change");
@@ -142,7 +142,7 @@ pub struct Quantiles {
 /// The slowest change.
 #[derive(Debug, Clone, PartialEq, Serialize)]
 pub struct SlowestChange {
-    /// Its number, from 0 in the order of the changes.
+    /// The change's number, counting from 0.
     pub change: usize,
     /// Milliseconds until half of the hosts had received it; `None` if fewer ever did.
     pub p50_ms: Option<f64>,

@@ -14,7 +14,7 @@ use super::{
 };
 
 const SECOND: Duration = Duration::from_secs(1);
-/// Interval of checks for an awaited event, and of progress reports.
+/// How often to check for the expected event, and to report progress.
 const STEP: Duration = Duration::from_millis(50);
 /// Number of instances that change in the scenario churn.
 const CHURN_INSTANCES: usize = 100;
@@ -29,7 +29,8 @@ const PARTITION_DURATION: Duration = Duration::from_secs(5);
 /// Receives the name of the current phase and the virtual time, after each step.
 pub(super) type OnProgress<'a> = &'a mut dyn FnMut(&'static str, Duration);
 
-/// Runs the scenario of `options` on this cluster. Returns the awaited events and the traffic over time.
+/// Runs the scenario of `options` on this cluster. Returns the timed phases and the traffic over
+/// time.
 ///
 /// # Errors
 /// If the gossip rejects a setting.

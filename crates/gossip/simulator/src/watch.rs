@@ -12,16 +12,16 @@ use super::report::{Spread, SpreadRecorder};
 struct PendingChange {
     number: usize,
     stamp: Timestamp,
-    /// By host: whether the change has yet to reach it.
+    /// For each host, whether the change has yet to reach it.
     awaited: Vec<bool>,
-    /// Number of such hosts.
+    /// Number of hosts that the change has yet to reach.
     missing: usize,
 }
 
 /// The watched changes.
 #[derive(Debug)]
 pub(super) struct SpreadWatch {
-    /// By host name and instance.
+    /// Changes still spreading, by host name and instance ID.
     pending: BTreeMap<(String, String), Vec<PendingChange>>,
     recorder: SpreadRecorder,
 }

@@ -17,8 +17,8 @@ const LINEAR_BUCKETS: u64 = 1_000;
 /// Upper edge of the finite buckets, in nanoseconds: a day. Longer delays share the last bucket.
 const BUCKET_EDGE_MAX_NS: u64 = 24 * 3600 * 1_000_000_000;
 
-/// Minimum factor between the time of a point and that of the one before its predecessor; otherwise the point replaces
-/// its predecessor.
+/// Thins out the curve: a new point replaces the previous one unless its time is at least this
+/// factor above the point before that.
 const CURVE_STEP: f64 = 1.02;
 /// Shares, in thousandths, that always have a point on the curve, at the first time they are reached.
 const CURVE_MARKS: [u64; 3] = [500, 990, 999];

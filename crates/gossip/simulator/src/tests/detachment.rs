@@ -1,5 +1,5 @@
-//! The prober and the follower of a simulated agent. They run the shipped [`Decision`] and [`SourceChoice`]; their connections
-//! only take the time of real ones, and carry no bytes.
+//! The prober and the follower of a simulated agent. They run the shipped [`Decision`] and
+//! [`SourceChoice`]; their connections model only the latency of real ones, and carry no bytes.
 
 use std::{
     net::SocketAddr,
@@ -56,7 +56,7 @@ impl Tasks {
         }
     }
 
-    /// Does all that is due.
+    /// Runs everything that is due.
     pub(super) fn run(&mut self, machines: &mut Machines, rng: &mut Pcg64Mcg) {
         let now = now(machines);
         for (_, peer, purpose, report) in self.reports.extract_if(.., |(at, ..)| *at <= now) {
@@ -144,7 +144,7 @@ impl Tasks {
         }
     }
 
-    /// Applies the changes of a member. Returns `None` if it does not answer.
+    /// Applies the changes of a member. Returns `None` if it does not respond.
     fn fetch(&mut self, machines: &mut Machines, address: SocketAddr) -> Option<()> {
         let source = self.connect(machines, address)?;
         let network = &mut machines.network;

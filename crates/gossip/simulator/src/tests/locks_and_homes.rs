@@ -1,6 +1,7 @@
-//! The state machines of locks and homes on 2 to 5 hosts, through partitions, lost questions and answers, crashes, leaves and
-//! power cuts. Two hosts run one job only in the cases that `docs/reference/compose.md` names. After the repair each waiting job runs, no
-//! lock is left, and all hosts agree on each home. `STORY_SEEDS` and `STORY_FIRST` select the runs.
+//! The state machines of locks and homes on 2 to 5 hosts, through partitions, lost requests and
+//! responses, crashes, leaves and power cuts. Two hosts run one job only in the cases that
+//! `docs/reference/compose.md` names. After the repair each waiting job runs, no lock is left, and
+//! all hosts agree on each home. `STORY_SEEDS` and `STORY_FIRST` select the runs.
 
 mod homes;
 mod locks;
@@ -32,7 +33,7 @@ const FILES: &str = "shop/files";
 type Counts = BTreeMap<&'static str, u64>;
 type Event = Box<dyn FnOnce(&mut World)>;
 
-/// What a host loses with its agent.
+/// The in-memory state that a host loses when its agent stops.
 struct Agent {
     router: Router,
     view: Arc<View>,
@@ -57,11 +58,11 @@ struct World {
     database_host: HostId,
     /// The side of the partition on which each host is.
     sides: Vec<u32>,
-    /// From a partition until all hosts list each other again.
+    /// Set from the start of a partition until all hosts list each other again.
     is_divided: bool,
     /// Whether faults happen, and users start jobs.
     is_busy: bool,
-    /// Share of the questions, and of the answers, that is lost.
+    /// Share of the requests, and of the responses, that is lost.
     loss: f64,
     events: BTreeMap<Instant, Vec<Event>>,
     counts: Counts,
@@ -161,7 +162,7 @@ impl World {
         *pick(&mut self.rng, &[0, 0, 1, 2]) * STEP
     }
 
-    /// Whether a question or an answer gets to the agent of a host.
+    /// Whether a request or a response reaches the agent of a host.
     fn arrives(&mut self, from: HostId, to: HostId) -> bool {
         let is_lost = from != to && self.rng.random_bool(self.loss);
         if is_lost {

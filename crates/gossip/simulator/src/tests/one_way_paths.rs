@@ -21,7 +21,7 @@ const RETURN_WITHIN: Duration = Duration::from_secs(30);
 const ALONE_WITHIN: Duration = Duration::from_secs(80);
 const FIREWALLS: [Firewall; 3] = [Firewall::Stateless, Firewall::Stateful, Firewall::Nat];
 
-/// A host, and another one whose instance it uses.
+/// A pair of a client host and the host whose instance it uses.
 type Use = (HostId, HostId);
 
 struct Site {
@@ -224,7 +224,8 @@ impl Site {
 
     /// Returns the longest time from a repair to one cluster.
     fn play(&mut self) -> Result<Duration, String> {
-        // Hosts that start behind broken paths may never hear of each other, so only the repair is judged.
+        // Hosts that start behind broken paths may never hear of each other, so only the repair is
+        // checked.
         if self.rng.random_bool(0.3) {
             self.break_paths();
         }

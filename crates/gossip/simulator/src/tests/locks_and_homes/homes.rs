@@ -1,4 +1,4 @@
-//! The effects of the state machines of homes, and the operators who move a home.
+//! Drives the homes state machines, and simulates operators who move a home.
 
 use catalog::{HomeReason, Homes};
 use cluster_state::{
@@ -20,9 +20,9 @@ pub(super) struct HostHomes {
     pub(super) table: Table,
     /// `None` until the agent has joined.
     agreement: Option<Agreement>,
-    /// Whether its first round has ended, for which routing waits.
+    /// Whether the first sync round, which routing waits for, has finished.
     pub(super) has_compared: bool,
-    /// The table with the last decision that it has reported as stored.
+    /// The table as of the last decision that the host reported as stored.
     promised: Homes,
 }
 
@@ -45,7 +45,7 @@ impl HostHomes {
     }
 }
 
-/// The reason of an exchange.
+/// Why an exchange was started.
 enum Purpose {
     Round,
     /// A decision that is not stored yet.

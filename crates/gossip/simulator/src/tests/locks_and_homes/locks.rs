@@ -1,4 +1,5 @@
-//! The effects of the state machines of locks, the jobs that ask for them, and the judgement of jobs that overlap.
+//! Drives the lock state machines, simulates the jobs that request locks, and checks for
+//! overlapping jobs.
 
 use std::{
     collections::BTreeMap,
@@ -45,7 +46,7 @@ struct Run {
     grants: BTreeMap<HostId, Grant>,
     /// Whether the cluster was divided at some time since then.
     was_divided: bool,
-    /// Whether a host was no member for this one at some time since then.
+    /// Whether this host lacked some other host in its member list at any time since then.
     has_missed_member: bool,
 }
 
