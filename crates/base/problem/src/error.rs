@@ -12,19 +12,22 @@ use crate::{Code, Problem, joined, printable};
 #[serde(from = "u8", into = "u8")]
 #[repr(u8)]
 pub enum Exit {
-    /// Success; the answer is yes.
+    /// Success. For a command that checks something, the result is positive.
     Ok = 0,
-    /// The answer is no: the subject does not exist or is not routed, or this host has a problem.
+    /// Negative result: the service or host does not exist or is not routed, or this host has a
+    /// problem.
     No = 1,
-    /// The command line, or a variable that belongs to it, is invalid.
+    /// The command line, or an environment variable that sets one of its options, is invalid.
     Usage = 2,
     /// No agent responds at the address.
     Unreachable = 3,
-    /// The agent rejects the request: the token is missing or wrong, or the host name is not one of its own.
+    /// The agent rejected the request: the token is missing or wrong, or the request's host name is
+    /// not one of the agent's names.
     Refused = 4,
     /// The command was accepted, but not every host has confirmed that it is applied.
     Unconfirmed = 5,
-    /// An instance that was waited for is not healthy, has not gone, or still has connections.
+    /// An instance that the command waited for is not healthy, still exists, or still has
+    /// connections.
     Unhealthy = 6,
     /// The instances are as expected, but not every host has confirmed that it routes accordingly.
     Unrouted = 7,
@@ -36,7 +39,7 @@ impl From<Exit> for u8 {
     }
 }
 
-/// Reads the code of an error from another host. An unknown code is a plain failure.
+/// Converts an exit code received from another host. Unknown codes become a generic failure.
 impl From<u8> for Exit {
     fn from(code: u8) -> Self {
         match code {
@@ -54,9 +57,9 @@ impl From<u8> for Exit {
 /// The reason why a command failed. The SSH sessions of `sidecar up` send it as JSON.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Error {
-    /// [`Exit::Ok`] only if the reader of the output has closed it.
+    /// The process exit code. It is [`Exit::Ok`] only if the reader closed the output pipe.
     pub exit: Exit,
-    /// May contain control characters from the network, which `Display` escapes.
+    /// The error message. May contain control characters from the network, which `Display` escapes.
     pub problem: Box<Problem>,
 }
 
@@ -66,9 +69,10 @@ impl Error {
         Self { exit, problem }
     }
 
-    /// Creates an error whose text is not divided into cause and remedy.
+    /// Creates an error from a plain message, without a separate cause and remedy.
     pub fn msg(text: impl Into<String>) -> Self {
-        // Only `doctor` shows the part of such an error, and gets it from the agent's API.
+        // The `part` is a placeholder: only `doctor` shows that field, and reads it from the
+        // agent's API.
         Problem::failed("agent", text).into()
     }
 
@@ -88,14 +92,14 @@ impl Error {
         Self::new(self.exit, self.problem.fix(remedy))
     }
 
-    /// Says what was done after the failure, such as a rollback. The text precedes any remedy.
+    /// Adds what was done after the failure, such as a rollback, in front of the remedy.
     #[must_use]
     pub fn with_outcome(self, outcome: &str) -> Self {
         let remedy = joined(outcome, "; ", &self.problem.remedy);
         self.fix(remedy)
     }
 
-    /// Whether the agent does not know the requested path or its subject.
+    /// Whether the agent responded with 404: the API path or the requested resource is unknown.
     pub fn is_not_found(&self) -> bool {
         self.problem.code == Some(Code::NotFound)
     }

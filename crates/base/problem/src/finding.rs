@@ -1,4 +1,4 @@
-//! One step of `doctor` or `explain`: a fact, or a problem.
+//! One step in the output of `doctor` or `explain`: a passed check, or a problem.
 
 use schemars::JsonSchema;
 use serde::{Deserialize, Serialize};
@@ -45,7 +45,7 @@ impl Finding {
         Self::from(Problem::failed(step, what)).passed()
     }
 
-    /// Turns the step into one without a problem, which keeps cause and remedy as hints.
+    /// Marks the step as passed, keeping its cause and remedy as hints.
     #[must_use]
     pub fn passed(mut self) -> Self {
         self.state = Mark::Ok;

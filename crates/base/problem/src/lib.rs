@@ -1,8 +1,9 @@
-//! Problems that an operator can correct, the register of the current ones, and the [`Error`] of commands.
+//! Problems that an operator can correct, the registry of current problems, and the [`Error`] type
+//! of CLI commands.
 //!
-//! The part that knows a fault makes its [`Problem`] and passes it to a [`Reporter`]. The log, `/api/v2/local`, the
-//! metrics, the page, `doctor` and `explain` show that value and add no text of their own. Events without a duration,
-//! such as a dropped message, are plain log lines.
+//! The component that detects a fault creates a [`Problem`] and passes it to a [`Reporter`]. The
+//! log, `/api/v2/local`, the metrics, the web UI, `doctor` and `explain` all show that value and
+//! add no text of their own. One-off events, such as a dropped message, are plain log lines.
 
 mod error;
 mod finding;
@@ -33,27 +34,28 @@ pub enum Severity {
     Failed,
 }
 
-/// Kind of a problem that a command acts on. Texts may be reworded, but the serialised codes never change.
+/// Machine-readable kind of a problem, for commands to match on. Messages may be reworded, but the
+/// serialised codes never change.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {
-    /// Another program has the TCP service port whose number is the subject.
+    /// Another process uses a TCP service port. The problem's subject is the port number.
     TcpPortInUse,
-    /// The same for UDP.
+    /// Another process uses a UDP service port. The problem's subject is the port number.
     UdpPortInUse,
     /// All instances of this host are drained.
     HostDrained,
-    /// Containers need the service that is the subject, and no host runs it.
+    /// Containers depend on a service that no host runs. The problem's subject is the service.
     MissingService,
-    /// The agent has answered a command with the status 404.
+    /// The agent responded to a command with status 404.
     NotFound,
-    /// The agent has answered with the status 503, as while it stops.
+    /// The agent responded with status 503, for example while shutting down.
     Unavailable,
     /// No agent responds at the address.
     AgentUnreachable,
     /// Compose could not build an image.
     BuildFailed,
-    /// A code of a later version.
+    /// An unknown code, sent by a newer version.
     #[serde(other)]
     Other,
 }
@@ -85,7 +87,7 @@ pub struct Problem {
 }
 
 impl Problem {
-    /// Creates a problem of a part that does not work.
+    /// Creates a failure: the component `part` does not work.
     pub fn failed(part: &str, what: impl Into<String>) -> Self {
         Self {
             part: part.to_owned(),
@@ -94,7 +96,7 @@ impl Problem {
         }
     }
 
-    /// Creates a problem of a part that works nevertheless.
+    /// Creates a warning: the component `part` still works.
     pub fn warning(part: &str, what: impl Into<String>) -> Self {
         Self::failed(part, what).demoted()
     }
@@ -127,7 +129,8 @@ impl Problem {
         self
     }
 
-    /// Sets the command. Values from outside must have passed [`shell_word`].
+    /// Sets the command that fixes the problem. Untrusted values must be quoted with
+    /// [`shell_word`].
     #[must_use]
     pub fn run(mut self, command: impl Into<String>) -> Self {
         self.command = command.into();
@@ -141,7 +144,8 @@ impl Problem {
         self
     }
 
-    /// Marks a problem whose texts may quote the arguments or the output of a check. The `headline` must not.
+    /// Marks the problem as confidential, because its texts may quote the arguments or output of a
+    /// health check. `headline` is the redacted replacement, and must quote neither.
     #[must_use]
     pub fn confidential(mut self, headline: &str) -> Self {
         self.headline = Some(headline.into());

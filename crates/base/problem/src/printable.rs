@@ -3,7 +3,7 @@
 /// Maximum length of a message with cause and remedy, or of a command, in characters.
 const MESSAGE_CHARS_MAX: usize = 4000;
 
-/// Like [`escaped`], with room for a cause and a remedy.
+/// Like [`escaped`], with a length limit large enough for a message with cause and remedy.
 pub fn message(text: &str) -> String {
     escaped(text, MESSAGE_CHARS_MAX)
 }

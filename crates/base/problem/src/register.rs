@@ -1,4 +1,5 @@
-//! Register of the current problems. Like the log, it belongs to the process, and no decision depends on it.
+//! Process-wide registry of the current problems. Like the log, it is only for reporting: no
+//! decision depends on it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,7 +13,7 @@ use tracing::{debug, info, warn};
 
 use crate::Problem;
 
-/// Maximum number of problems of one reporter, and of a listing.
+/// Maximum number of problems stored per reporter, and returned by [`current`].
 const PROBLEMS_MAX: usize = 1000;
 /// Maximum number of log lines about one problem while it lasts.
 const LINES_MAX: usize = 4;
@@ -35,13 +36,14 @@ fn register() -> MutexGuard<'static, BTreeMap<u64, Vec<Problem>>> {
     REGISTER.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-/// Writer of one part's problems. Dropping it withdraws them without a log line.
+/// Handle through which one component reports its problems. Dropping it clears them without
+/// logging.
 #[derive(Debug)]
 pub struct Reporter {
     key: u64,
-    /// Logged remedies of each current problem, by its `what`.
+    /// The remedies already logged for each current problem, keyed by the problem's `what`.
     logged: BTreeMap<String, BTreeSet<String>>,
-    /// Whether it logs only at the level `debug`.
+    /// Whether to log at `debug` level only.
     is_quiet: bool,
 }
 
@@ -61,8 +63,9 @@ impl Reporter {
         self.is_quiet = true;
     }
 
-    /// Replaces the problems of this reporter. Logs a problem when it begins, when it needs another remedy, and when it
-    /// ends. Causes may alternate between attempts, so a new one is not logged.
+    /// Replaces the problems of this reporter. Logs a problem when it appears, when its remedy
+    /// changes, and when it is resolved. A changed cause is not logged, as causes may alternate
+    /// between retries.
     pub fn set(&mut self, problems: impl IntoIterator<Item = Problem>) {
         let mut problems: Vec<Problem> = problems.into_iter().take(PROBLEMS_MAX).collect();
         problems.dedup();
@@ -94,7 +97,8 @@ impl Reporter {
         register().insert(self.key, problems);
     }
 
-    /// Replaces the problem of a reporter that never logs, for a state that usually ends by itself.
+    /// Replaces this reporter's problem without logging, for conditions that usually resolve
+    /// themselves. Only for reporters that never log.
     pub fn set_unlogged(&mut self, problem: Option<Problem>) {
         register().insert(self.key, Vec::from_iter(problem));
     }
@@ -130,7 +134,8 @@ mod tests {
         }
     }
 
-    /// One test: `tracing` caches for all threads whether a line has a subscriber.
+    /// All cases share one test, because `tracing` caches across threads whether a callsite has a
+    /// subscriber.
     #[test]
     fn outage_is_listed_and_logged_once_per_remedy() {
         let log = Log::default();
