@@ -5,11 +5,11 @@ use std::time::Duration;
 use rand::{TryRng as _, rngs::SysRng};
 use tokio::time::Instant;
 
-/// Time without an attempt, after the end of a pause, that resets the backoff.
+/// The backoff resets if no attempt fails for this long after a delay has ended.
 const STABLE_TIME: Duration = Duration::from_secs(10);
 
-/// Pauses between attempts, each twice as long as the one before. Only [`Backoff::delay`] and [`Backoff::pending`] read
-/// the clock, so pure code can use the rest.
+/// Exponential backoff: each delay between attempts is twice the previous one. Only
+/// [`Backoff::delay`] and [`Backoff::pending`] read the clock, so pure code can use the rest.
 #[derive(Debug, Clone, Copy)]
 pub struct Backoff {
     first: Duration,
@@ -29,19 +29,19 @@ impl Backoff {
         }
     }
 
-    /// Returns the length of the next pause.
+    /// Returns the next delay, and doubles the one after it.
     pub fn next_pause(&mut self) -> Duration {
         self.next_pause_up_to(self.max)
     }
 
-    /// The same with another maximum, for a caller whose patience changes.
+    /// Like [`Backoff::next_pause`], but capped at `max`, for callers whose limit varies.
     pub fn next_pause_up_to(&mut self, max: Duration) -> Duration {
         let pause = self.pause.min(max);
         self.pause = pause.saturating_mul(2);
         pause
     }
 
-    /// Begins the next pause and returns its end.
+    /// Starts the next delay and returns its deadline.
     pub fn delay(&mut self) -> Instant {
         let stable_time = STABLE_TIME.max(self.max);
         if self.due.is_some_and(|due| due.elapsed() > stable_time) {
@@ -51,19 +51,19 @@ impl Backoff {
         *self.due.insert(due)
     }
 
-    /// Returns the end of the pause that [`Backoff::delay`] has begun; `None` if an attempt is due.
+    /// Returns the deadline set by [`Backoff::delay`]; `None` if the next attempt is already due.
     pub fn pending(&self) -> Option<Instant> {
         self.due.filter(|due| *due > Instant::now())
     }
 
-    /// Makes the next pause the shortest one.
+    /// Resets the delay to its initial value.
     pub fn reset(&mut self) {
         self.pause = self.first;
     }
 }
 
-/// Between half of `delay` and all of it, so that hosts do not retry in step, for example after an
-/// upgrade of all hosts.
+/// Returns a random duration between half of `delay` and all of it, so that hosts do not retry in
+/// lockstep, for example after an upgrade of all hosts.
 pub fn jittered(delay: Duration) -> Duration {
     // Without randomness from the kernel there is no jitter, which is harmless.
     let random = SysRng.try_next_u32().unwrap_or(u32::MAX);

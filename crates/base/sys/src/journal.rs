@@ -75,7 +75,8 @@ pub struct Cursor<T> {
     position: u64,
 }
 
-/// Number of entries that were dropped before a reader took them. It continues with the oldest one that is kept.
+/// Number of entries dropped before the reader got to them. The reader continues with the oldest
+/// remaining entry.
 #[derive(Debug, PartialEq, Eq)]
 pub struct Missed(pub u64);
 
@@ -88,7 +89,7 @@ impl<T: Clone> Cursor<T> {
         }
     }
 
-    /// Passes over all entries so far.
+    /// Skips all entries written so far.
     pub fn skip_unread(&mut self) {
         self.position = self.journal_rx.borrow().last;
     }

@@ -1,7 +1,8 @@
-//! JSON of this program's own messages and documents.
+//! JSON encoding of sidecar's own messages and API types.
 //!
-//! Encoding fails only for a map whose keys JSON cannot hold, a path that is not UTF-8, or a `Serialize` that refuses a
-//! value. The types that are passed here have none of these, so callers have no error to handle.
+//! Encoding fails only for a map whose keys JSON cannot represent, a path that is not UTF-8, or a
+//! `Serialize` that rejects a value. The types passed here have none of these, so callers have no
+//! error to handle.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,15 +13,16 @@ pub fn encode(value: &(impl Serialize + ?Sized)) -> Vec<u8> {
     serde_json::to_vec(value).expect(INVARIANT)
 }
 
-/// The same as text.
+/// Like [`encode`], but returns a `String`.
 pub fn encode_text(value: &impl Serialize) -> String {
     serde_json::to_string(value).expect(INVARIANT)
 }
 
-/// Like [`serde_json::from_str`], which would compile a second decoder for each type that is also read from bytes.
+/// Like [`serde_json::from_str`], but avoids compiling a second decoder for each type that is also
+/// read from bytes.
 ///
 /// # Errors
-/// If the text is no JSON of this type.
+/// If the text is not valid JSON for `T`.
 pub fn decode<'a, T: Deserialize<'a>>(text: &'a str) -> serde_json::Result<T> {
     serde_json::from_slice(text.as_bytes())
 }

@@ -1,4 +1,5 @@
-//! Files, child processes, tasks and the values that users write: what all parts need from their host, apart from the network.
+//! Operating system utilities shared by all crates: files, child processes, tasks, and parsing of
+//! user input. Networking is in the `net` crate.
 
 pub mod backoff;
 pub mod files;
@@ -17,7 +18,7 @@ pub mod version;
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
-/// Locks a mutex for a value that is valid after each change: a panic elsewhere does no harm.
+/// Locks a mutex, ignoring poisoning. Only for values that a panic cannot leave inconsistent.
 pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
@@ -28,7 +29,7 @@ pub fn hostname() -> String {
     system.nodename().to_string_lossy().into_owned()
 }
 
-/// FNV-1a with 64 bits: a hash that is the same in every build of this program.
+/// 64-bit FNV-1a hash. The result is stable across builds.
 pub fn fnv1a(bytes: impl IntoIterator<Item = u8>) -> u64 {
     bytes.into_iter().fold(0xcbf2_9ce4_8422_2325, |hash, byte| {
         (hash ^ u64::from(byte)).wrapping_mul(0x0100_0000_01b3)

@@ -1,4 +1,4 @@
-//! The recordings of released versions in `tests/vectors/released`, for the tests of all crates.
+//! Test fixtures recorded from released versions (`tests/vectors/released`), shared by all crates.
 
 use std::{
     collections::BTreeSet,
@@ -37,17 +37,17 @@ pub fn files(name: &str) -> Vec<(String, String)> {
     paths(name).into_iter().map(read).collect()
 }
 
-/// Returns the lines of a list, of all releases.
+/// Returns the distinct lines of the file `list`, across all releases.
 pub fn lines(list: &str) -> BTreeSet<String> {
     let files = files(list);
     let lines = files.iter().flat_map(|(_, text)| text.lines());
     lines.map(str::to_owned).collect()
 }
 
-/// Returns the messages of one kind between agents, of all releases.
+/// Returns the recorded gossip messages of one kind, across all releases.
 ///
 /// # Panics
-/// If there is none.
+/// If there are none.
 pub fn gossip(kind: &str) -> Vec<String> {
     let lines = lines("gossip");
     let texts = (lines.iter()).filter_map(|line| line.strip_prefix(kind)?.strip_prefix(' '));
@@ -65,7 +65,7 @@ pub fn assert_messages_survive<T: Serialize + DeserializeOwned>(
 ) {
     for text in messages {
         let ours: T = serde_json::from_str(&text).unwrap_or_else(|error| panic!("{error}: {text}"));
-        // By way of text, as on the wire: `to_value` would give an `f32` further digits.
+        // Round-trip through text, as on the wire: `to_value` would add digits to an `f32`.
         let ours = serde_json::to_string(&ours).expect("a message can be encoded");
         let [recorded, ours] =
             [&text, &ours].map(|json| serde_json::from_str(json).expect("it is JSON"));
@@ -73,7 +73,8 @@ pub fn assert_messages_survive<T: Serialize + DeserializeOwned>(
     }
 }
 
-/// Lists the places in `recorded` that `ours` lacks, or where `is_same` rejects its value. `ours` may have further keys.
+/// Returns the JSON paths in `recorded` that are missing from `ours`, or whose values `is_same`
+/// rejects. `ours` may have additional keys.
 pub fn lost(recorded: &Value, ours: &Value, is_same: fn(&Value, &Value) -> bool) -> Vec<String> {
     let below = |step: String, recorded: &Value, ours: Option<&Value>| match ours {
         Some(ours) => {
@@ -94,8 +95,9 @@ pub fn lost(recorded: &Value, ours: &Value, is_same: fn(&Value, &Value) -> bool)
     }
 }
 
-/// Asserts that this version opens a state file of each release whole, and writes it so that the release reads it.
-/// `rewrite` loads the file, and returns the content that an agent would save.
+/// Asserts that this version loads each release's state file without loss, and saves it in a form
+/// that the release can read. `rewrite` loads the file, and returns the content that an agent would
+/// save.
 ///
 /// # Panics
 /// If that content lacks a value, or has a later version.

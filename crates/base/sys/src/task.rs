@@ -1,7 +1,8 @@
-//! Starting asynchronous tasks, and waiting in them.
+//! Helpers for spawning async tasks and waiting in them.
 //!
-//! Tokio compiles about 4 kB for each type of task. The functions that spawn box their task, so all tasks with one type of
-//! output share that code. The path of a request calls Tokio itself, which saves the allocation.
+//! Tokio generates about 4 kB of code per task type. The spawn functions here box their task, so
+//! all tasks with the same output type share that code. The request hot path calls Tokio directly,
+//! to avoid the allocation.
 
 use std::{any::Any, future::pending, panic::resume_unwind, pin::Pin};
 
@@ -43,7 +44,7 @@ pub fn spawn_blocking<T: Send + 'static>(
     tokio::task::spawn_blocking(work)
 }
 
-/// Runs blocking work on another thread, and returns its result. A panic continues in the caller.
+/// Runs blocking work on another thread, and returns its result. A panic propagates to the caller.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
     // With a boxed result, all callers share one type of task.
     let result = spawn_blocking(|| -> Box<dyn Any + Send> { Box::new(work()) }).await;
@@ -57,7 +58,7 @@ pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'stat
     }
 }
 
-/// Waits for a deadline, and without one for ever.
+/// Sleeps until `deadline`, or for ever if it is `None`.
 pub async fn until(deadline: Option<Instant>) {
     match deadline {
         Some(deadline) => sleep_until(deadline).await,
@@ -65,8 +66,8 @@ pub async fn until(deadline: Option<Instant>) {
     }
 }
 
-/// Waits for a change of a value, and returns whether there is one. A change that arrives together with the `shutdown` still
-/// counts, so that a task that stores the value loses none.
+/// Waits for the value to change; returns `false` on `shutdown` or if the sender is gone. A change
+/// that is simultaneous with `shutdown` wins, so a task that persists the value misses no update.
 pub async fn changed<T>(value_rx: &mut watch::Receiver<T>, shutdown: &CancellationToken) -> bool {
     tokio::select! {
         biased;

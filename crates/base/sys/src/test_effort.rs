@@ -1,6 +1,7 @@
-//! The size of costly searches in tests. A plain `cargo test` runs a sample, and the full suite sets `FULL_SUITE` for all.
+//! Scales expensive randomised or exhaustive tests. Plain `cargo test` runs a sample; setting
+//! `FULL_SUITE` runs everything.
 
-/// Selects a number of seeds, cases or steps.
+/// Returns `full` if `FULL_SUITE` is set, else `sample`. Used for numbers of seeds, cases or steps.
 pub fn sample_or_full<T>(sample: T, full: T) -> T {
     match std::env::var_os("FULL_SUITE") {
         None => sample,

@@ -1,4 +1,4 @@
-//! The version of an agent: of this one, or as another one announces it.
+//! The version of this agent, or the version that another agent announces.
 
 use std::fmt;
 
@@ -7,7 +7,7 @@ use std::fmt;
 pub struct Version<'a> {
     /// Number of the release.
     pub number: &'a str,
-    /// First digits of the commit; empty if it is unknown.
+    /// Abbreviated commit hash; empty if unknown.
     pub commit: &'a str,
 }
 

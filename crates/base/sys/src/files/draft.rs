@@ -10,10 +10,11 @@ use std::{
     path::{Path, PathBuf},
 };
 
-/// The mode of a file that only the umask restricts.
+/// Default file mode: read and write for all, restricted only by the umask.
 pub const DEFAULT_MODE: u32 = 0o666;
 
-/// New content under a temporary name. It is removed when this is dropped, unless it was put in place.
+/// A temporary file with the new content. It is deleted on drop, unless it was renamed to its
+/// target.
 #[derive(Debug)]
 pub struct Draft {
     path: PathBuf,
@@ -22,9 +23,10 @@ pub struct Draft {
 }
 
 impl Draft {
-    /// Creates an empty file with this mode, less the umask. It has to be in the directory of the file that it replaces.
+    /// Creates an empty temporary file with `mode`, less the umask. `path` must be in the same
+    /// directory as the file to replace.
     pub fn create(path: PathBuf, mode: u32) -> io::Result<Self> {
-        // A left-over file would keep its mode.
+        // Remove any leftover file first, because it would keep its old mode.
         match fs::remove_file(&path) {
             Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
             _ => {}
@@ -42,7 +44,7 @@ impl Draft {
         })
     }
 
-    /// Returns the temporary name, under which a program can check the content.
+    /// Returns the temporary path, so that an external command can validate the content.
     pub fn path(&self) -> &Path {
         &self.path
     }
@@ -52,7 +54,7 @@ impl Draft {
         self.file.set_permissions(permissions)
     }
 
-    /// Gives the draft the user and group of another file. Only root can give it to another user.
+    /// Copies the owner and group from another file's metadata. Only root can change the owner.
     pub fn copy_owner(&self, model: &Metadata) -> io::Result<()> {
         fchown(&self.file, Some(model.uid()), Some(model.gid()))
     }
@@ -84,13 +86,14 @@ impl Draft {
 impl Drop for Draft {
     fn drop(&mut self) {
         if !self.is_in_place {
-            // If it stays, the next draft replaces it.
+            // If the removal fails, the next draft replaces the file.
             let _ = fs::remove_file(&self.path);
         }
     }
 }
 
-/// Makes the renaming of a file durable. A directory that this process may write but not read is left to the system.
+/// Syncs the parent directory of `path`, which makes a rename durable. Does nothing if this process
+/// may not read the directory.
 pub fn sync_directory_of(path: &Path) -> io::Result<()> {
     match File::open(path.with_file_name(".")) {
         Ok(directory) => directory.sync_all(),

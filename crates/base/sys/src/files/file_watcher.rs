@@ -20,7 +20,8 @@ pub const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub struct FileWatcher {
     paths: Vec<PathBuf>,
-    /// Metadata of the files before the caller read them; `None` if the caller is to read them again.
+    /// Metadata of the files as of the caller's last read; `None` makes the next poll report a
+    /// change.
     seen: Option<Vec<Option<FileStamp>>>,
     ticks: Interval,
     reload_rx: Option<watch::Receiver<u64>>,

@@ -16,16 +16,17 @@ use rustix::{
 };
 
 const MODE: u32 = 0o700;
-/// NFS locks only files that are open for writing, so the directory itself cannot be the lock.
+/// Name of the lock file. The directory itself cannot be locked, because NFS locks only files that
+/// are open for writing.
 const LOCK_FILE: &str = "agent.lock";
 
 /// Reason why a directory cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub enum DirectoryError {
-    /// It is a file or a symbolic link.
+    /// The path is a file or a symbolic link.
     #[error("it is not a directory")]
     NotDirectory,
-    /// It belongs to another user.
+    /// The directory belongs to another user.
     #[error("its owner is user {found}, expected {expected}")]
     Owner {
         /// ID of the owner.
@@ -33,13 +34,13 @@ pub enum DirectoryError {
         /// ID of this process's user.
         expected: u32,
     },
-    /// It has other permissions.
+    /// The directory's mode is not 700.
     #[error("its mode is {0:03o}, expected 700")]
     Mode(u32),
-    /// Another process has the lock.
+    /// Another process holds the lock.
     #[error("another agent uses it")]
     Locked,
-    /// The system has reported an error.
+    /// An I/O error.
     #[error(transparent)]
     Io(#[from] io::Error),
 }
@@ -48,7 +49,7 @@ pub enum DirectoryError {
 /// Changes nothing.
 pub fn is_unwritable(path: &Path) -> bool {
     let access = Access::WRITE_OK | Access::EXEC_OK;
-    // Unlike the real user, the effective one has the capabilities of this process.
+    // Check as the effective user: unlike the real user, it has this process's capabilities.
     let results = path.ancestors();
     let mut results = results.map(|path| accessat(CWD, path, access, AtFlags::EACCESS));
     let nearest = results.find(|result| *result != Err(Errno::NOENT));
@@ -66,8 +67,8 @@ pub fn exists(path: &Path) -> Result<bool, DirectoryError> {
     }
 }
 
-/// Returns whether this process may write at this path, below a directory of its user or of root. The owner of a parent
-/// can replace what is in it.
+/// Returns whether `path` is writable, and its nearest existing parent belongs to this process's
+/// user or to root. The owner matters because it can replace the parent's contents.
 pub fn has_usable_parent(path: &Path) -> bool {
     let mut parents = path.ancestors().skip(1);
     let parent = parents.find_map(|parent| fs::metadata(parent).ok());

@@ -1,4 +1,5 @@
-//! Files with secrets: read as a whole or not at all, into memory that is wiped, and followed as they change.
+//! Files that contain secrets. They are read completely or not at all, into memory that is zeroed
+//! on drop, and can be watched for changes.
 
 use std::{
     io,
@@ -14,7 +15,7 @@ use crate::{
     text::invisible,
 };
 
-/// Maximum size of a file, in bytes: some lines of comment for each secret.
+/// Maximum size of a secret file, in bytes. It allows a few comment lines per secret.
 pub const FILE_BYTES_MAX: u64 = 64 << 10;
 
 /// The text of a file.
@@ -32,8 +33,8 @@ pub fn lines(text: &str) -> impl Iterator<Item = (usize, &str)> {
     lines.filter(|(_, line)| !line.is_empty() && !line.starts_with('#'))
 }
 
-/// Passes the text of a file to `take`, first at once and then after each change, until `shutdown`. An error of
-/// `take` is reported while it lasts.
+/// Calls `take` with the file's text, immediately and after each change, until `shutdown`. An error
+/// from `take` is reported as a problem until a later call succeeds.
 pub async fn follow(
     path: PathBuf,
     shutdown: CancellationToken,

@@ -1,16 +1,18 @@
-//! Files of the state directory, which an agent leaves for the next one.
+//! Files in the state directory, which persist across restarts of the agent.
 //!
-//! A file is replaced atomically, so it is always complete. One that cannot be read counts as missing. Content that cannot
-//! be saved stays in memory and is written again after growing pauses; meanwhile the directory has one [`Problem`].
+//! A file is replaced atomically, so it is always complete. An unreadable file counts as missing.
+//! Content that cannot be saved stays in memory and is retried with backoff; meanwhile the
+//! directory reports one [`Problem`].
 //!
 //! # Versions
 //!
-//! A file begins with a JSON value. Its key `version` names the format; without that key the format is version 1.
+//! A file begins with a JSON value. Its key `version` names the format; without that key the format
+//! is version 1.
 //!
-//! - A new key that earlier agents may ignore keeps the version. Any other change raises it, and the reader goes on to accept
-//!   all earlier versions.
-//! - A file of a later version is never parsed or overwritten. It is renamed to `NAME.version-N`, the agent starts without
-//!   it, and reports that as a [`Problem`].
+//! - A new key that earlier agents may ignore keeps the version. Any other change raises it, and
+//!   the reader continues to accept all earlier versions.
+//! - A file of a later version is never parsed or overwritten. It is renamed to `NAME.version-N`,
+//!   the agent starts without it, and reports that as a [`Problem`].
 
 use std::{
     collections::BTreeMap,
@@ -41,10 +43,10 @@ use crate::{
 
 /// Created to test whether the directory is writable.
 const PROBE_FILE: &str = "write-test";
-/// Pauses before a failed write is repeated.
+/// Backoff for retrying failed writes.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(15));
 
-/// Description of a file.
+/// Definition of one file in the state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub struct StateFile {
     /// Name in the directory.
@@ -53,24 +55,24 @@ pub struct StateFile {
     pub version: u32,
     /// Maximum number of bytes that are read.
     pub bytes_max: u64,
-    /// Value of an old or damaged copy.
+    /// How an outdated or corrupt copy of the file is treated.
     pub kind: Kind,
-    /// Effect if an agent starts without the file, for messages.
+    /// Text for messages: what is lost if the agent starts without the file.
     pub loss: &'static str,
 }
 
-/// Treatment of a file.
+/// How an outdated or corrupt copy of a state file is treated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Kind {
-    /// An old copy stays until it can be replaced.
+    /// An outdated copy is kept until it can be replaced.
     Plain,
-    /// An old copy is worse than none, so it is removed if it cannot be replaced.
+    /// An outdated copy is worse than none, so it is deleted if it cannot be replaced.
     Current,
     /// Only its owner can read the file. It may be the only copy of a secret, so a damaged one is renamed.
     Secret,
 }
 
-/// The reason why a file is not parsed.
+/// Error for a file written in a newer format than this agent supports.
 #[derive(Debug, thiserror::Error)]
 #[error("a later version of sidecar wrote it in format {found}, expected at most {known}")]
 struct LaterVersion {
@@ -101,10 +103,10 @@ impl StateFile {
         parse(&content).map(Some)
     }
 
-    /// Returns the content of the file for a document: its fields in JSON, after the version.
+    /// Serialises `document` as the file's JSON content, with the `version` key first.
     ///
     /// # Panics
-    /// If the document is no struct, or has a map whose keys JSON cannot hold.
+    /// If `document` is not a struct, or has a map whose keys JSON cannot represent.
     pub fn encode(self, document: &impl Serialize) -> Vec<u8> {
         #[derive(Serialize)]
         struct Versioned<T> {
@@ -116,7 +118,7 @@ impl StateFile {
         json::encode(&Versioned { version, document })
     }
 
-    /// Replaces the file. With a `backup`, the old file stays under its name with this suffix. Blocks.
+    /// Replaces the file. If `backup` is set, the old file is kept with that suffix. Blocks.
     ///
     /// # Errors
     /// If the new file cannot be written or renamed.
@@ -151,7 +153,8 @@ impl StateFile {
     }
 }
 
-/// Returns the version of a file's format. The rest of a later format may be anything, or exceed the bytes that were read.
+/// Returns a file's format version, and parses nothing after it: in a newer format the rest may be
+/// anything, or may have been truncated by the read limit.
 fn version_of(content: &[u8]) -> u64 {
     struct Search<'a>(&'a mut u64);
 
@@ -175,13 +178,14 @@ fn version_of(content: &[u8]) -> u64 {
     }
 
     let mut version = 1;
-    // The search stops inside the object, which is an error. The parser of the file reports real damage.
+    // Stopping in the middle of the object yields an error, so ignore it. The file's own parser
+    // reports real corruption.
     let _ = serde_json::Deserializer::from_slice(content).deserialize_map(Search(&mut version));
     version
 }
 
-/// Whether a file came with a copy of another host's directory, as in a cloned machine. `writer` is the name and address
-/// in the file. A host that has changed only one of the two is still the same.
+/// Whether a file was copied from another host, as on a cloned machine. `writer` is the host name
+/// and address stored in the file. If only one of the two differs, it is still the same host.
 pub fn is_copied(writer: &(String, IpAddr), name: &str, ip: IpAddr) -> bool {
     writer.0 != name && writer.1 != ip
 }
@@ -210,10 +214,10 @@ struct Shared {
 struct Pending {
     /// Newest content of each file that is not on disk yet.
     contents: BTreeMap<StateFile, Zeroizing<Vec<u8>>>,
-    /// Suffixes under which files are kept when they are replaced next.
+    /// Backup suffix for each file whose old copy must be kept on the next write.
     backups: BTreeMap<StateFile, String>,
     reporter: Reporter,
-    /// One for each file of a later version.
+    /// A problem reporter for each file that was written in a newer format.
     later_files: BTreeMap<StateFile, Reporter>,
 }
 
@@ -225,8 +229,8 @@ impl fmt::Debug for StateDirectory {
 }
 
 impl StateDirectory {
-    /// Creates the directory if it is missing. If it is not writable, that is a problem if it `is_required`; otherwise
-    /// the agent runs without it. Blocks.
+    /// Opens the directory, creating it if missing. If it is not writable, reports a problem when
+    /// `is_required`; otherwise the agent runs without it. Blocks.
     pub fn open(path: &Path, is_required: bool) -> Self {
         let failure = fs::create_dir_all(path)
             .and_then(|()| probe(path, b""))
@@ -254,7 +258,8 @@ impl StateDirectory {
         self.0.as_ref().map(|shared| &*shared.path)
     }
 
-    /// Returns what the previous agent has stored. Logs why an existing file is of no use. Blocks.
+    /// Loads a file saved by the previous agent. If the file exists but is unusable, logs why.
+    /// Blocks.
     pub fn load<T>(
         &self,
         file: StateFile,
@@ -280,7 +285,7 @@ impl StateDirectory {
         None
     }
 
-    /// The same for a file that is one JSON document.
+    /// Like [`StateDirectory::load`], for a file that contains a single JSON value.
     pub fn load_json<T: DeserializeOwned>(&self, file: StateFile) -> Option<T> {
         self.load(file, |content| {
             serde_json::from_slice(content).map_err(|error| match file.kind {
@@ -291,7 +296,7 @@ impl StateDirectory {
         })
     }
 
-    /// Keeps the present file under its name with this suffix when it is replaced.
+    /// Makes the next write of `file` keep the current copy, renamed with `suffix`.
     pub fn back_up(&self, file: StateFile, suffix: &str) {
         if let Some(shared) = &self.0 {
             lock(&shared.pending)
@@ -300,12 +305,12 @@ impl StateDirectory {
         }
     }
 
-    /// Whether all files are saved, and the disk takes another. Blocks.
+    /// Whether all pending files are saved, and the disk has space for another. Blocks.
     pub fn can_save(&self) -> bool {
         let Some(shared) = &self.0 else { return false };
         let mut pending = lock(&shared.pending);
         shared.flush(&mut pending);
-        // A full disk may still take an empty file.
+        // Write some bytes, because creating an empty file can succeed on a full disk.
         pending.contents.is_empty() && probe(&shared.path, b"test").is_ok()
     }
 
@@ -319,7 +324,7 @@ impl StateDirectory {
         !pending.contents.contains_key(&file)
     }
 
-    /// The same for asynchronous tasks.
+    /// Async version of [`StateDirectory::save`].
     pub async fn save_async(&self, file: StateFile, content: Vec<u8>) -> bool {
         let directory = self.clone();
         blocking(move || directory.save(file, content)).await
@@ -330,7 +335,7 @@ impl StateDirectory {
         self.save_async(file, file.encode(document)).await
     }
 
-    /// Repeats failed writes, without end.
+    /// Retries failed writes with backoff, for as long as the agent runs.
     pub async fn retry(self) {
         let mut backoff = BACKOFF;
         while let Some(shared) = self.0.clone() {
@@ -342,12 +347,12 @@ impl StateDirectory {
 }
 
 impl Shared {
-    /// Renames a file of a later version, and reports that until the agent ends.
+    /// Renames a file written in a newer format, and reports that until the agent exits.
     fn set_aside(&self, file: StateFile, later: &LaterVersion) {
         let path = self.path.join(file.name);
         let beside = |suffix: &str| self.path.join(format!("{}.{suffix}", file.name));
         let mut suffix = format!("version-{}", later.found);
-        // The file of an earlier downgrade stays, too.
+        // Pick an unused name, so that a file set aside by an earlier downgrade is kept.
         for number in 2_u32.. {
             if !beside(&suffix).exists() {
                 break;
@@ -357,7 +362,7 @@ impl Shared {
         let kept = beside(&suffix);
         let mut pending = lock(&self.pending);
         if fs::rename(&path, &kept).is_err() {
-            // No write succeeds before the rename does.
+            // Retry the rename as part of the next write, so that the file is never overwritten.
             pending.backups.insert(file, suffix);
         }
         let (path, kept) = (path.display(), kept.display());
@@ -371,7 +376,7 @@ impl Shared {
         pending.later_files.entry(file).or_default().set([problem]);
     }
 
-    /// Writes all pending contents. Without any, tests whether that is possible.
+    /// Writes all pending files. If there are none, tests whether the directory is writable.
     fn flush(&self, pending: &mut Pending) {
         let mut failure = None;
         if pending.contents.is_empty() {

@@ -1,5 +1,5 @@
-//! Text files of users, as people save them: UTF-8 with or without a byte-order mark, and UTF-16 from
-//! Windows editors. Every file that a user writes is read here.
+//! Reads user-written text files: UTF-8 with or without a byte-order mark, and UTF-16 from Windows
+//! editors. Every file that a user writes is read through this module.
 
 use std::{
     borrow::Cow,
@@ -19,10 +19,11 @@ pub fn read(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     read_with(decode, path, bytes_max)
 }
 
-/// Reads a file with certificates or keys in PEM. Programs write names above them, in any encoding.
+/// Reads a PEM file with certificates or keys. Tools write names above the PEM blocks, in any
+/// encoding.
 ///
 /// # Errors
-/// As [`read`], but not for characters in another encoding.
+/// As [`read`], except that invalid UTF-8 is tolerated.
 pub fn read_pem(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<String>> {
     read_with(decode_pem, path, bytes_max)
 }
@@ -43,7 +44,7 @@ fn read_with(
     Ok(Zeroizing::new(text.into_owned()))
 }
 
-/// The same for asynchronous tasks.
+/// Async version of [`read`].
 ///
 /// # Errors
 /// As [`read`].
@@ -52,22 +53,22 @@ pub async fn read_async(path: &Path, bytes_max: u64) -> io::Result<Zeroizing<Str
     crate::task::blocking(move || read(&path, bytes_max)).await
 }
 
-/// Reason why a file is no text.
+/// Why a file cannot be decoded as text.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum TextError {
-    /// UTF-16 without the mark that gives the order of its bytes, or with half a character.
+    /// UTF-16 without a byte-order mark, or with an incomplete character.
     #[error("it is saved as UTF-16 without a byte-order mark; save it as UTF-8")]
     Utf16,
     /// Another encoding, or a binary file.
     #[error("line {line} is not UTF-8 text; save the file as UTF-8")]
     Invalid {
-        /// The first line with other bytes, from 1.
+        /// The first line with invalid bytes, counted from 1.
         line: usize,
     },
 }
 
-/// Message of a serde format about a user's file, without the value that it quotes, which may be a secret. What was
-/// expected stands behind the value.
+/// Removes the quoted value, which may be a secret, from a serde error message. Keeps the "expected
+/// …" part that follows the value.
 pub fn without_value(message: &str) -> String {
     let Some((unexpected, expected)) = message.rsplit_once(", expected ") else {
         return message.to_owned();
@@ -84,7 +85,7 @@ pub fn decode(bytes: &[u8]) -> Result<Cow<'_, str>, TextError> {
     let read: fn([u8; 2]) -> u16 = match bytes {
         [0xff, 0xfe, ..] => u16::from_le_bytes,
         [0xfe, 0xff, ..] => u16::from_be_bytes,
-        // Text has no NUL characters; UTF-16 has one in each plain letter.
+        // UTF-8 text has no NUL bytes, whereas UTF-16 has one in every ASCII character.
         [0, _, ..] | [_, 0, ..] => return Err(TextError::Utf16),
         _ => {
             let text = str::from_utf8(bytes);

@@ -7,6 +7,6 @@ use serde::{Deserialize, Serialize};
 pub enum LogFormat {
     /// `time="…" level=info msg="…"`.
     Text,
-    /// One JSON object a line.
+    /// One JSON object per line.
     Json,
 }

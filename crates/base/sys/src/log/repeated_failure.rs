@@ -2,11 +2,12 @@
 
 use std::time::{Duration, Instant};
 
-/// Time without a failure after which the problem is over.
+/// Time without a failure after which the problem counts as resolved.
 const SETTLED: Duration = Duration::from_secs(10);
 
-/// Failures of one operation. They are worth two log lines: one for the first, and one with their number when the
-/// problem is over. Successes in between do not end it: while descriptors are few, some attempts succeed.
+/// Tracks a streak of failures of one operation, so that only two lines are logged: the first
+/// failure, and the total when the streak ends. Successes do not end the streak, because some
+/// attempts succeed even while file descriptors are scarce.
 #[derive(Debug, Default)]
 pub struct RepeatedFailure {
     count: u64,
@@ -21,7 +22,7 @@ impl RepeatedFailure {
         self.last.replace(now).is_none()
     }
 
-    /// Returns the number of failures, once, when the last one was some time ago.
+    /// Ends the streak if there was no failure for [`SETTLED`], and returns its number of failures.
     pub fn ends(&mut self, now: Instant) -> Option<u64> {
         self.last
             .take_if(|last| now.saturating_duration_since(*last) >= SETTLED)?;

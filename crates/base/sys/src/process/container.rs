@@ -1,6 +1,6 @@
 //! The container in which this process runs.
 
-/// Returns its ID; `None` outside of a container of Docker or Podman.
+/// Returns the ID of this process's container; `None` outside a Docker or Podman container.
 pub fn own_id() -> Option<String> {
     let mounts = std::fs::read_to_string("/proc/self/mountinfo").ok()?;
     id_in(&mounts).map(str::to_owned)
@@ -12,7 +12,7 @@ pub fn id_in(mounts: &str) -> Option<&str> {
     mounts.lines().find_map(|line| {
         let mut fields = line.split(' ').skip(3);
         let (root, target) = (fields.next()?, fields.next()?);
-        // The engine may itself run in a container.
+        // Take the last ID in the path, because the Docker daemon may itself run in a container.
         root.rsplit('/')
             .find(is_id)
             .filter(|_| target == "/etc/hostname")

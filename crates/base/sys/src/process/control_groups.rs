@@ -1,11 +1,12 @@
-//! Mounts of the control groups of version 2.
+//! Mount points of cgroup v2.
 
 use std::{fs, io, path::PathBuf};
 
-/// Returns the mount points, in the kernel's order. A process in a container may have that of the host beside its own.
+/// Returns the cgroup v2 mount points, in the kernel's order. A container may have the host's
+/// hierarchy mounted in addition to its own.
 ///
 /// # Errors
-/// When the mounts of this process cannot be read, as on other systems than Linux.
+/// If this process's mounts cannot be read, as on systems other than Linux.
 pub fn mount_points() -> io::Result<Vec<PathBuf>> {
     let mounts = fs::read_to_string("/proc/self/mountinfo")?;
     Ok(mounts.lines().filter_map(mount_point).collect())

@@ -1,4 +1,5 @@
-//! This process and its surroundings. Here are its settings in the kernel: descriptor limit, and signal at the end of the parent.
+//! This process and its environment. This file has its kernel settings: the file descriptor limit
+//! and the parent-death signal.
 
 pub mod container;
 pub mod control_groups;
@@ -29,7 +30,7 @@ pub fn raise_descriptor_limit() {
     }
 }
 
-/// Returns the problem of a limit at which connections of clients have to wait for file descriptors.
+/// Returns a warning if the file descriptor limit is so low that clients may have to wait.
 pub fn few_descriptors() -> Option<Problem> {
     let (limit, recommended) = (descriptors::limit(), descriptors::RECOMMENDED_MIN);
     (limit < recommended).then(|| {
@@ -41,8 +42,8 @@ pub fn few_descriptors() -> Option<Problem> {
     })
 }
 
-/// Whether this process ends with its parent. The kernel keeps this setting per thread, so other threads cannot query
-/// it.
+/// Whether the parent-death signal is set. The kernel stores that setting per thread, so other
+/// threads cannot query it.
 static WITH_PARENT: AtomicBool = AtomicBool::new(false);
 
 /// Returns whether [`end_with_parent`] was called. Child processes then get the same setting.
@@ -51,7 +52,7 @@ pub fn ends_with_parent() -> bool {
     WITH_PARENT.load(Ordering::Relaxed)
 }
 
-/// Requests SIGTERM from the kernel when the parent process ends.
+/// Asks the kernel to send SIGTERM to this process when its parent exits.
 pub fn end_with_parent() {
     WITH_PARENT.store(true, Ordering::Relaxed);
     #[cfg(target_os = "linux")]

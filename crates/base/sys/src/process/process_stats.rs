@@ -4,7 +4,7 @@ use std::{sync::atomic::AtomicU64, time::Duration};
 
 /// Log lines that this process has dropped.
 pub static DROPPED_LOG_LINES: AtomicU64 = AtomicU64::new(0);
-/// Panics in this process. Most end one task only.
+/// Number of panics in this process. Most terminate only one task.
 pub static PANICS: AtomicU64 = AtomicU64::new(0);
 
 /// Memory in bytes.
@@ -12,7 +12,7 @@ pub static PANICS: AtomicU64 = AtomicU64::new(0);
 pub struct Memory {
     /// Resident memory.
     pub resident: u64,
-    /// The part of it that is not mapped from files.
+    /// Resident memory that is not backed by files.
     pub anonymous: u64,
 }
 
@@ -47,7 +47,7 @@ pub fn peak_memory_mib() -> Option<f64> {
 /// Number of open file descriptors.
 pub fn descriptors() -> Option<u64> {
     let entries = std::fs::read_dir("/proc/self/fd").ok()?;
-    // One of them is the directory itself.
+    // Subtract the descriptor that is used to read this directory.
     u64::try_from(entries.count().saturating_sub(1)).ok()
 }
 

@@ -12,7 +12,7 @@ use tokio::{
 use tokio_util::sync::CancellationToken;
 use tracing::info;
 
-/// Way to stop.
+/// The kind of shutdown that a signal requests.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Stop {
     /// The host leaves the cluster, and its services are removed: SIGTERM, SIGINT.

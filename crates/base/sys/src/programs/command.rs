@@ -65,9 +65,9 @@ impl CommandError {
     }
 }
 
-/// Runs a program until it exits or `limit` has passed. Exit status 0 is success and returns the
-/// beginning of the output. The program gets this process's environment without its secrets, since its
-/// output is shown, and an empty standard input.
+/// Runs a program until it exits or `limit` has passed. On exit status 0, returns the beginning of
+/// its output. The program gets an empty standard input and this process's environment, minus the
+/// secrets, since its output is shown to users.
 pub async fn run(
     words: &[String],
     limit: Duration,
@@ -76,7 +76,7 @@ pub async fn run(
     run_with(words, limit, orphans, drop).await
 }
 
-/// Like [`run`], for a program that must not share this process's protection against the OOM killer.
+/// Like [`run`], but the child does not inherit this process's protection from the OOM killer.
 pub async fn run_unprotected(
     words: &[String],
     limit: Duration,
@@ -157,7 +157,7 @@ impl Group {
 impl Drop for Group {
     fn drop(&mut self) {
         let Some(leader) = self.leader else { return };
-        // The id exists only until the program is waited for, so no other process can have it yet.
+        // `id()` is `Some` only until the child is reaped, so its PID cannot have been reused yet.
         if self.child.id().is_some()
             && let Err(error) = kill_process_group(leader, Signal::KILL)
         {
@@ -177,7 +177,7 @@ fn start(words: &[String], orphans: &ProcessReaper) -> io::Result<(Group, Comman
     // One pipe for both streams keeps their lines in order.
     let (reader, writer) = io::pipe()?;
     let output = CommandOutput::new(reader.into())?;
-    // Dropped at the end of this function, and with it this process's writing ends of the pipe.
+    // Dropping `command` at the end of this function closes this process's write ends of the pipe.
     let mut command = Command::new(program);
     command
         .args(arguments)
@@ -243,7 +243,7 @@ mod tests {
         test_witness::{Witness, dead},
     };
 
-    /// Far more than any program here takes; only a failing test reaches it.
+    /// Generous timeout that only a failing test reaches.
     const AMPLE: Duration = Duration::from_secs(30);
 
     async fn run_line(line: String) -> Result<String, CommandError> {

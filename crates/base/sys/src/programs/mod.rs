@@ -1,4 +1,4 @@
-//! Other programs, which this process starts and ends.
+//! Child processes: spawning, killing and reaping them.
 
 pub mod command;
 mod oom_score;

@@ -1,6 +1,6 @@
-//! The whole output of a program that a command calls for its user, such as `docker` or `systemctl`.
+//! Runs external tools such as `docker` or `systemctl` for CLI commands, and captures their output.
 //!
-//! The program shares the environment and the process group of the caller. What an agent runs goes through
+//! The child shares the caller's environment and process group. The agent instead uses
 //! [`command`](crate::programs::command), which shares neither.
 
 use std::{
@@ -16,10 +16,10 @@ use tokio::{
     time::{error::Elapsed, timeout},
 };
 
-/// Returns a command with pipes for all three streams, whose process is killed when it is dropped.
+/// Builds a command with all three standard streams piped, whose process is killed on drop.
 ///
 /// # Panics
-/// If there are no words.
+/// If `words` is empty.
 pub fn piped(words: &[impl AsRef<OsStr>]) -> Command {
     let mut command = Command::new(&words[0]);
     command.args(&words[1..]).kill_on_drop(true);
@@ -33,7 +33,7 @@ pub fn piped(words: &[impl AsRef<OsStr>]) -> Command {
 /// Runs a [`piped`] command with this input, and collects its output.
 ///
 /// # Errors
-/// The outer one if the program has not ended in time, and is killed. The inner one if it cannot be run.
+/// The outer error if the process times out and is killed; the inner error if it cannot be run.
 pub async fn output_within(
     command: &mut Command,
     input: &[u8],
@@ -42,7 +42,7 @@ pub async fn output_within(
     let ended = async {
         let mut child = command.spawn()?;
         if let Some(mut stdin) = child.stdin.take() {
-            // A program that has stopped reading gives the better reason.
+            // Ignore write errors: if the child stopped reading, its own output explains why.
             let _ = stdin.write_all(input).await;
         }
         child.wait_with_output().await
@@ -50,7 +50,8 @@ pub async fn output_within(
     timeout(limit, ended).await
 }
 
-/// Runs a program with this input, and blocks until it exits. If it fails, the error has its messages.
+/// Runs a command with this input, and blocks until it exits. On failure, the error contains its
+/// stderr.
 pub fn run_blocking(command: &mut std::process::Command, input: &str) -> io::Result<Output> {
     let program = command.get_program().display().to_string();
     command.stdin(Stdio::piped()).stdout(Stdio::piped());
@@ -59,16 +60,16 @@ pub fn run_blocking(command: &mut std::process::Command, input: &str) -> io::Res
         .spawn()
         .map_err(|error| io::Error::other(format!("cannot run {program}: {error}")))?;
     if let Some(mut stdin) = child.stdin.take() {
-        // A program that has stopped reading gives the better reason.
+        // Ignore write errors: if the child stopped reading, its own output explains why.
         let _ = stdin.write_all(input.as_bytes());
     }
     let output = child.wait_with_output()?;
     complaint(&program, &output).map_or(Ok(output), |text| Err(io::Error::other(text)))
 }
 
-/// The errors of a call of `docker` or Compose in one line; `None` if it has succeeded.
+/// Summarises the stderr of a failed `docker` or Compose call in one line; `None` on success.
 pub fn complaint(program: &str, output: &Output) -> Option<String> {
-    // Compose indents the lines about its progress.
+    // Prefixes of Compose's progress lines, which are not errors.
     const PROGRESS: [&str; 4] = [" Container ", " Network ", " Volume ", " DRY-RUN"];
     if output.status.success() {
         return None;

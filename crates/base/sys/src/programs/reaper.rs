@@ -1,10 +1,10 @@
-//! Reaper for the orphans of commands: the children of killed ones, and daemons such as HAProxy.
+//! Reaper for orphaned processes: the children of killed commands, and daemons such as HAProxy.
 //!
-//! As the first process of a container the agent inherits all processes with a dead parent, and only
-//! it can reap them. Otherwise each command that is killed together with its children would leave
-//! zombies for ever. Only process groups that the agent's own commands have created are reaped, and only
-//! after the command has been waited for. If another process inherits the orphans there is nothing to do, which
-//! one system call per command detects.
+//! As PID 1 of a container the agent inherits all orphans, and only it can reap them. Otherwise
+//! each command that is killed together with its children would leave zombies for ever. Only
+//! process groups created by the agent's own commands are reaped, and only after the command has
+//! been waited for. If another process inherits the orphans there is nothing to do; one system call
+//! per command detects that.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,12 +16,13 @@ use tokio_util::sync::CancellationToken;
 /// reaches it; the oldest groups are evicted then.
 const GROUPS_MAX: usize = 1024;
 
-/// The groups of commands that have ended. Cheap to clone; clones share them.
+/// Reaps orphans in the process groups of finished commands. Cheap to clone; clones share state.
 #[derive(Debug, Clone, Default)]
 pub struct ProcessReaper(Arc<Mutex<Vec<Pid>>>);
 
 impl ProcessReaper {
-    /// Watches a group whose processes this one may inherit. No other code may wait for any of them.
+    /// Watches a process group whose members this process may inherit. No other code may wait for
+    /// them.
     pub fn watch(&self, group: Pid) {
         if reap_group(group) {
             return;
@@ -37,7 +38,7 @@ impl ProcessReaper {
         groups.push(group);
     }
 
-    /// Reaps every child that has ended, until `shutdown`.
+    /// Reaps exited children in the watched groups, until `shutdown`.
     pub async fn run(self, shutdown: CancellationToken) {
         let mut ended = match signal(SignalKind::child()) {
             Ok(ended) => ended,
@@ -53,9 +54,9 @@ impl ProcessReaper {
     }
 }
 
-/// Reaps the ended children in a group. Returns whether no child is left in it. That is final: a
-/// process keeps its children until it is waited for, and this process inherits them no later than
-/// then.
+/// Reaps the exited children in a process group. Returns whether no child is left in it. No new
+/// child can appear afterwards: orphans are reparented to this process no later than when their
+/// parent is waited for.
 fn reap_group(group: Pid) -> bool {
     loop {
         match waitpgid(group, WaitOptions::NOHANG) {
@@ -82,7 +83,7 @@ mod tests {
         test_witness::{Witness, dead},
     };
 
-    /// Far more than the end of a killed process takes; only a failing test reaches it.
+    /// Generous timeout that only a failing test reaches.
     const AMPLE: Duration = Duration::from_secs(30);
 
     /// Waits until a process is reaped: a zombie can still be sent signals.
@@ -101,7 +102,7 @@ mod tests {
 
     #[tokio::test]
     async fn inherited_children_of_a_killed_command_are_reaped() {
-        // Like the first process of a container.
+        // Become a subreaper, to inherit orphans like PID 1 of a container.
         set_child_subreaper(Some(getpid())).unwrap();
         let orphans = ProcessReaper::default();
         let shutdown = CancellationToken::new();

@@ -55,7 +55,7 @@ pub fn quote(word: &str) -> String {
 #[derive(Debug, Default)]
 struct ShellWord {
     text: String,
-    /// Whether a part of it was quoted.
+    /// Whether any part of the word was quoted.
     is_quoted: bool,
 }
 

@@ -1,4 +1,4 @@
-//! Processes that tests start through a command, and the proof of their end.
+//! Test helper that observes when a spawned process starts and when it dies.
 
 #![allow(clippy::unwrap_used, reason = "only tests use this module")]
 

@@ -1,7 +1,8 @@
 //! Invisible characters, which people paste from web pages and chats. Pure.
 //!
-//! They are removed at the edges of a text. Inside, they are an error with their position: the text looks like another
-//! one, and a service, host or setting of its own would appear.
+//! They are trimmed from both ends of a text. In the middle they are an error, reported with its
+//! position: the text would look like a known name, yet denote a different service, host or
+//! setting.
 
 use std::fmt;
 
@@ -40,11 +41,11 @@ pub fn find(text: &str) -> Option<Invisible> {
     Some(Invisible { position, char })
 }
 
-/// Checks a file whose keys and values need no invisible characters. Comments, from a `#` at the start of a word, may
-/// have them.
+/// Rejects invisible characters in a configuration file, except in comments (a `#` at the start of
+/// a word).
 ///
 /// # Errors
-/// Returns the first one with its line, from 1.
+/// Returns the first invisible character and its line number, counted from 1.
 pub fn check_lines(text: &str) -> Result<(), (usize, Invisible)> {
     for (number, line) in (1..).zip(text.lines()) {
         let Some(invisible) = find(line) else {

@@ -1,4 +1,4 @@
-//! Text for people, such as counts, lists and times, and the text that they write. Pure.
+//! Formatting of counts, lists and times for people, and parsing of user input. Pure.
 
 pub mod invisible;
 pub mod suggest;
@@ -27,7 +27,8 @@ pub fn at_most(items: impl IntoIterator<Item: Display>, named_max: usize) -> Str
     Vec::from_iter(parts).join(" ")
 }
 
-/// Like [`at_most`], for items that are sentences: the number of the others is an item of its own.
+/// Like [`at_most`], but returns a list whose last item is "and N more". For items that are
+/// sentences.
 pub fn abridged(items: impl IntoIterator<Item: Display>, named_max: usize) -> Vec<String> {
     let (mut named, others) = split_off_excess(items, named_max);
     named.extend(others);
@@ -54,7 +55,7 @@ pub fn to_millis(time: impl Display) -> String {
     }
 }
 
-/// Cuts a measured duration to the precision of [`to_millis`].
+/// Truncates a duration to whole milliseconds, the precision of [`to_millis`].
 pub fn cut_to_millis(duration: Duration) -> Duration {
     Duration::new(duration.as_secs(), duration.subsec_millis() * 1_000_000)
 }

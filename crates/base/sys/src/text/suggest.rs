@@ -1,7 +1,8 @@
 //! "Did you mean": suggestions for misspelled words, by edit distance. Pure.
 //!
-//! [`Vocabulary`] and [`is_typo`] are strict, since an unknown label or variable may be meant for another program.
-//! [`similar`] is generous, for a name that is certainly wrong. [`nearest`] always has an answer.
+//! [`Vocabulary`] and [`is_typo`] are strict, since an unknown label or variable may be meant for
+//! another program. [`similar`] is lenient, for a name that is certainly wrong. [`nearest`] always
+//! returns the best match, however distant.
 
 use strsim::osa_distance as distance;
 
@@ -38,7 +39,7 @@ impl<'a> FromIterator<&'a str> for Vocabulary<'a> {
     }
 }
 
-/// Returns the first of the most similar names, however much it differs.
+/// Returns the name most similar to `word`, however much it differs. The first one wins a tie.
 pub fn nearest<'a>(word: &str, names: &'a [String]) -> Option<&'a str> {
     let word = plain(&String::from_iter(word.chars().take(CHARS_MAX)));
     let names = names.iter().map(String::as_str);
@@ -98,8 +99,8 @@ pub fn is_typo(written: &str, right: &str) -> bool {
     distance_lower_bound(written, right) <= allowed && distance(written, right) <= allowed
 }
 
-/// Lower bound of the edit distance: the number of letters that one word has and the other lacks. It takes a hundredth
-/// of the time.
+/// Lower bound of the edit distance: the number of letters that one word has and the other lacks.
+/// About 100 times faster than the exact distance.
 fn distance_lower_bound(written: &str, right: &str) -> usize {
     let mut surplus = [0_i32; 256];
     written
