@@ -1,6 +1,7 @@
-//! HTTP server of the companion, with the three routes and the messages of the original.
+//! HTTP server of `sidecar haproxy-api`, with the same three routes and messages as the original
+//! haproxy-api.
 //!
-//! A posted state that cannot be read is answered with 500.
+//! An invalid posted state gets status 500.
 
 use std::{
     sync::{Arc, Mutex, MutexGuard},
@@ -63,7 +64,7 @@ async fn update(Shared(api): Shared<Api>, body: Bytes) -> Response {
         Err(error) => return errors(&[error.to_string()]),
     };
     let outcome = api.mirror().apply_post(post);
-    // In a full queue, the same notification is already pending.
+    // If the channel is full, a notification is already pending.
     let _ = match outcome {
         ApplyOutcome::Accepted => api.changes_tx.try_send(()),
         ApplyOutcome::Stale => {

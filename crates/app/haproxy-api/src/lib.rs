@@ -1,5 +1,5 @@
-//! `sidecar haproxy-api`: drives HAProxy for an agent over HTTP, so that either can be replaced alone, or so that
-//! HAProxy on a laptop follows a remote agent.
+//! `sidecar haproxy-api`: drives HAProxy for an agent over HTTP, so that either can be replaced
+//! alone, or so that HAProxy on a laptop follows a remote agent.
 //!
 //! The companion receives states ([`mirror`]) at `POST /update` ([`api`]), as a listener of the agent, or follows the
 //! agent's watch ([`source`]). It drives HAProxy with the agent's own code ([`drivers::haproxy`]). The last applied
@@ -67,7 +67,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     info!(address = %settings.http_bind, "listening");
     let shutdown = CancellationToken::new();
     let tasks = TaskTracker::new();
-    // Tasks that have nothing to finish at the end.
+    // Tasks that need no graceful shutdown, and are aborted on return.
     let mut sources = tokio::task::JoinSet::new();
 
     let (changes_tx, changes_rx) = mpsc::channel(1);
@@ -135,7 +135,7 @@ pub async fn run(settings: Settings, mut signals: Signals) -> anyhow::Result<()>
     Ok(())
 }
 
-/// Fetches the state on each notification that the known one may be outdated.
+/// Fetches the state whenever `refetch_rx` signals that the mirror may be outdated.
 async fn fetch(
     mut source: StateClient,
     api: Api,
@@ -150,7 +150,7 @@ async fn fetch(
                 break;
             }
         }
-        // In a full queue, the same notification is already pending.
+        // If the channel is full, a notification is already pending.
         let _ = api.changes_tx.try_send(());
         tokio::time::sleep(every).await;
     }

@@ -1,7 +1,7 @@
-//! Newest state that the companion has received, and the snapshot made of it. Pure.
+//! The newest catalog state received from the agent, and the snapshot built from it. Pure.
 //!
-//! A fetched state is current. A posted one was current when it was sent. Posts may overtake each other, so a post
-//! that is older than the known state is ignored.
+//! A fetched state is always current, but a posted state was only current when it was sent. Posts
+//! may arrive out of order, so one that is older than the known state is ignored.
 
 use std::{collections::BTreeSet, sync::Arc, time::Instant};
 
@@ -18,7 +18,7 @@ pub(super) struct StateDocument {
     text: String,
     last_changed: Timestamp,
     snapshot: Snapshot,
-    /// The ports that the snapshot lacks.
+    /// Unpublished container ports, which are left out of the snapshot.
     unpublished: BTreeSet<UnpublishedPort>,
     /// Number of records that could not be decoded.
     pub(super) unreadable: usize,
@@ -50,7 +50,7 @@ struct Envelope<'a> {
     event: Value,
 }
 
-/// Outcome of a received document.
+/// Result of applying a received state to the mirror.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ApplyOutcome {
     /// The document has replaced the current state.
@@ -105,8 +105,9 @@ impl StateDocument {
     }
 }
 
-/// Adds a record to a state. The document has no places of hosts, and the companion may run anywhere. So no instance is
-/// near, and no private port can be reached.
+/// Adds a record to `state`, without its locality and private ports. The state document has no host
+/// localities and this process may run anywhere, so no instance is local and no private port is
+/// reachable.
 fn add(state: &mut State, mut record: Service, monotonic: Instant) {
     record.locality = None;
     if let Some(ports) = &mut record.ports {
@@ -287,7 +288,7 @@ mod tests {
         assert_eq!(outcome, ApplyOutcome::Accepted);
         assert_eq!(served(&mirror), ["d"]);
         assert_eq!(mirror.snapshot().unwrap().changes, 3);
-        // It is ignored if a newer state was posted after the fetch started.
+        // A fetched state is ignored if a newer one was posted after the fetch started.
         assert_eq!(mirror.apply_post(post(4, &["e"])), ApplyOutcome::Accepted);
         let outcome = mirror.apply_fetched(fetched(3), before + 1);
         assert_eq!(outcome, ApplyOutcome::Stale);

@@ -1,5 +1,6 @@
-//! Settings of the companion: the original's TOML file, its variables and its flags. Flags take precedence over
-//! variables, variables over the file, and the file over defaults. HAProxy's own settings are rows of the agent's table.
+//! Settings of `sidecar haproxy-api`, compatible with the TOML file, variables and flags of the
+//! original haproxy-api. Flags take precedence over variables, variables over the file, and the
+//! file over defaults. HAProxy's own settings reuse the agent's definitions.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +28,7 @@ pub const DEFAULT_FILE: &str = "haproxy-api.toml";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 /// Variable with the path of the configuration file.
 const FILE_VARIABLE: &str = "HAPROXY_API_CONFIG_FILE";
-/// Variable with the log level in the original's container.
+/// Variable that sets the log level in the container image of the original haproxy-api.
 const LEVEL_VARIABLE: &str = "HAPROXYAPI_LOGGING_LEVEL";
 /// Default port of an agent's API.
 const API_PORT: u16 = 7777;
@@ -49,7 +50,7 @@ type Variables = BTreeMap<String, String>;
 
 /// Settings of the companion.
 pub struct Settings {
-    /// Listen address of its own HTTP server.
+    /// Listen address of the haproxy-api HTTP server.
     pub http_bind: SocketAddr,
     /// Log level.
     pub log_level: tracing::Level,
@@ -67,7 +68,7 @@ pub struct Settings {
     pub warnings: Vec<String>,
 }
 
-/// Without the URL, which may have a password.
+/// Omits the state URL, which may contain a password.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let mut settings = f.debug_struct("Settings");
@@ -160,7 +161,8 @@ fn invalid(errors: &[ConfigError]) -> anyhow::Error {
     anyhow!(errors.join("; "))
 }
 
-/// Returns the line and the problem of invalid text. The parser's own error shows the whole line.
+/// Parses the TOML file. An error has only the line number and the reason, whereas the parser's own
+/// error would quote the whole line.
 fn parse(text: &str) -> Result<ConfigFile, String> {
     invisible::check_lines(text).map_err(|(line, problem)| format!("line {line}: {problem}"))?;
     toml::from_str(text).map_err(|error| {
@@ -178,7 +180,7 @@ fn resolve(
     let (server, haproxy, sidecar) = (file.haproxy_api, file.haproxy, file.sidecar);
     let port = server.bind_port.map(|port| port.to_string());
     let use_hostnames = haproxy.use_hostnames.map(|is_set| is_set.to_string());
-    // The text of each setting, under the name of its row. Empty texts count as not set.
+    // The raw value of each setting, keyed by its variable name. Empty values count as unset.
     let mut texts = environment.clone();
     texts.retain(|name, _| name.starts_with("SIDECAR_HAPROXY_"));
     for (variable, in_file) in [
@@ -205,7 +207,8 @@ fn resolve(
         texts.extend(text.map(|text| (variable.name.to_owned(), text)));
     }
     texts.extend(flags.follow.map(|agent| (FOLLOW.name().to_owned(), agent)));
-    // A named configuration file has to be written, so it selects the classic mode.
+    // If the user names an HAProxy configuration file, it must be written, so default to classic
+    // mode.
     if texts.contains_key(agent::HAPROXY_CONFIG_FILE.name()) {
         let mode = texts.entry(agent::HAPROXY_MODE.name().to_owned());
         mode.or_insert_with(|| "classic".to_owned());
@@ -250,7 +253,7 @@ mod tests {
         resolve(parse(file)?, flags, &environment(variables)).map_err(|error| error.to_string())
     }
 
-    /// File of the original's container.
+    /// The configuration file shipped in the container image of the original haproxy-api.
     const SHIPPED: &str = r#"
         [haproxy_api]
         bind_ip = "0.0.0.0"

@@ -11,18 +11,18 @@ use tracing::{info, warn};
 
 use super::mirror::StateDocument;
 
-/// Fetch timeout, as in the original.
+/// Fetch timeout, the same as in the original haproxy-api.
 const FETCH_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of a state, ten times that of 10,000 instances.
+/// Maximum size of a state document: ten times the size for 10,000 instances.
 pub(super) const STATE_BYTES_MAX: usize = 64 * 1024 * 1024;
-/// Read timeout after which a watch is reopened, as in the original. It is the only way to detect a peer that
-/// vanished without closing the connection.
+/// Read timeout after which a watch is reopened, as in the original haproxy-api. It is the only way
+/// to detect a peer that vanished without closing the connection.
 pub(super) const WATCH_IDLE_MAX: Duration = Duration::from_secs(180);
-/// First and longest delay between attempts. The original waits 5 s. One second costs little, and limits the delay
-/// until a returning agent is noticed.
+/// Retry backoff. The original haproxy-api waits 5 s; a maximum of 1 s costs little, and notices a
+/// restarted agent sooner.
 const RETRY_DELAYS: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(1));
-/// Time for a returning agent to learn the state of the cluster, if it does not report readiness. Go Sidecar does
-/// not, and joins within this time.
+/// Time allowed for a restarted agent to learn the cluster state, if it does not report readiness.
+/// Go Sidecar does not report it, and joins within this time.
 const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// Error of a fetch.
@@ -40,7 +40,7 @@ pub(super) enum FetchError {
     /// The response is not a valid state.
     #[error("the answer of {url} is not a valid state: {reason}")]
     InvalidState { url: String, reason: String },
-    /// The agent has just returned and knows fewer healthy instances than the current state.
+    /// The agent has just restarted and knows fewer healthy instances than the current state has.
     #[error(
         "the agent has just restarted and knows only {healthy} of {}",
         counted(.previous, "healthy instance")
@@ -53,7 +53,7 @@ pub(super) struct StateClient {
     client: HttpClient,
     /// URL of the state.
     url: String,
-    /// Time since which the agent responds; `None` while it does not.
+    /// When the agent started responding; `None` while it is unreachable.
     responding_since: Option<Instant>,
     /// Whether the agent was ever unreachable. If not, it started before the companion and counts as settled.
     was_unreachable: bool,
@@ -69,7 +69,8 @@ impl StateClient {
         }
     }
 
-    /// Fetches the agent's state, if it may replace one with `known` healthy instances.
+    /// Fetches the agent's state, and checks that it may replace the current one, which has
+    /// `previous` healthy instances.
     pub(super) async fn fetch(
         &mut self,
         previous: Option<usize>,
@@ -184,7 +185,7 @@ pub(super) async fn watch(
                 retries.reset();
                 reporter.set(None);
                 loop {
-                    // In a full queue, the same notification is already pending.
+                    // If the channel is full, a notification is already pending.
                     let _ = refetch_tx.try_send(());
                     match timeout(idle_max, response.next()).await {
                         Ok(Ok(Some(_))) => {}

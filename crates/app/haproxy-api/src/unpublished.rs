@@ -14,7 +14,7 @@ pub(super) struct UnpublishedPort {
 }
 
 impl UnpublishedPort {
-    /// Returns those of an instance that should get traffic.
+    /// Returns the unpublished TCP service ports of an instance, if it should receive traffic.
     pub(super) fn of(record: &Service) -> impl Iterator<Item = Self> {
         let ports = record.port_list().iter().filter(|port| {
             let is_served = port.service_port != 0 && port.protocol() == Some(Protocol::Tcp);
