@@ -1,9 +1,10 @@
-//! Choice of the advertised address: the one at which other hosts reach this one. Pure.
+//! Selects the advertised address, at which other hosts reach this one. Pure.
 //!
-//! In this order: the configured address; the address that gossip is bound to; a seed that is this host; the
-//! source address towards another seed. Without seeds, or while their names have no address: the address of a
-//! network interface, private IPv4 before public IPv4 before global IPv6. Bridges of container engines and
-//! virtual machines never count, as each host has the same.
+//! In this order: the configured address; the address that gossip is bound to; a seed that is this
+//! host; the source address towards another seed. Without seeds, or while their names do not
+//! resolve: the address of a network interface, private IPv4 before public IPv4 before global IPv6.
+//! Bridges of container engines and virtual machines are skipped, as they have the same address on
+//! every host.
 
 use std::{fmt, net::IpAddr};
 
@@ -22,7 +23,7 @@ pub enum Rule {
     Route,
     /// The first suitable interface.
     Interface,
-    /// No address is suitable: the loopback address, until there is another.
+    /// No address is suitable, so the loopback address is used until one appears.
     Nothing,
 }
 
@@ -84,13 +85,13 @@ pub fn choose(
         .or_else(|| pick(by_interface(interfaces, fits), Rule::Interface))
 }
 
-/// The addresses among which [`choose`] takes the first when no seed is known: only a person knows which of their
-/// networks connects the hosts.
+/// Returns the equally ranked addresses from which [`choose`] takes the first when no seed is
+/// known. Only the operator knows which of their networks connects the hosts.
 pub fn equally_good(interfaces: &[Interface], exclude: &[IpAddr]) -> Vec<IpAddr> {
     by_interface(interfaces, |ip| !ip.is_loopback() && !exclude.contains(ip))
 }
 
-/// The best addresses of the interfaces: all that are equally good.
+/// Returns all interface addresses that share the best rank.
 fn by_interface(interfaces: &[Interface], fits: impl Fn(&IpAddr) -> bool) -> Vec<IpAddr> {
     let mut ranked: Vec<((Reach, Family), IpAddr)> = Vec::new();
     for interface in interfaces.iter().filter(|interface| interface.is_up) {
@@ -115,7 +116,7 @@ enum Family {
     V6,
 }
 
-/// `None` for addresses of one link alone.
+/// Classifies an address for ranking; `None` for link-local addresses.
 fn family(ip: IpAddr) -> Option<Family> {
     match ip {
         IpAddr::V4(ip) if ip.is_private() => Some(Family::PrivateV4),
@@ -173,7 +174,7 @@ mod tests {
         let pods = interface(2, "kube-ipvs0", "dummy", &["10.96.0.1"]);
         let node = [pods, eth0(&["198.51.100.7"])];
         assert_eq!(host(&node, &[]), "198.51.100.7 Interface");
-        // Seeds that say nothing of the network: this host alone, and one without a route.
+        // Seeds that do not identify the network: a loopback address, and one without a route.
         for route in [("127.0.0.1", "127.0.0.1"), ("fd00::1", "")] {
             assert_eq!(host(&usual, &[route]), "10.0.0.1 Interface");
         }

@@ -1,33 +1,36 @@
-//! Address at which data planes reach the API of their own agent, if that is an instance of a service.
+//! The "entrance": a separate loopback address at which data planes reach their own agent's API,
+//! when that API is registered as a service instance.
 //!
-//! A proxy connects from this host, so the API would take all its clients for local programs. No header can correct that
-//! in mode `tcp`, and the agent may not see the process of HAProxy or Envoy. Data planes therefore get another loopback
-//! address for the API, and a connection to that address is never local. It has the API's own port, which no other program
-//! gets while the agent runs, and it stays the same when a proxy outlives the agent.
+//! A proxy connects from this host, so the API would mistake all proxied clients for local
+//! processes. No header can correct that in `tcp` mode, and the agent may not see the HAProxy or
+//! Envoy process. Data planes therefore get another loopback address for the API, and a connection
+//! to that address never counts as local. It uses the API's own port, which no other process can
+//! bind while the agent runs, and it stays the same when a proxy outlives the agent.
 
 use std::{
     cell::LazyCell,
     net::{IpAddr, Ipv4Addr, SocketAddr},
 };
 
-/// Entrances are in 127.168.0.0/16.
+/// The API's loopback aliases are in 127.168.0.0/16.
 const NETWORK: [u8; 2] = [127, 168];
 
-/// The entrance of one agent's API.
+/// The loopback alias through which data planes reach one agent's API.
 #[derive(Debug, Clone, Copy)]
 pub struct ApiEntrance {
     bound: SocketAddr,
-    /// Its address.
+    /// The alias IP address, with the API's port.
     pub address: SocketAddr,
 }
 
-/// Returns whether this is the address of an entrance.
+/// Returns whether `ip` is in the range of the API's loopback aliases.
 pub fn is_entrance(ip: IpAddr) -> bool {
     matches!(ip.to_canonical(), IpAddr::V4(ip) if ip.octets().starts_with(&NETWORK))
 }
 
 impl ApiEntrance {
-    /// Returns the entrance of an API that is `bound` to this address. The gossip port tells the agents of a host apart.
+    /// Returns the loopback alias for an API that listens on `bound`. The gossip port distinguishes
+    /// several agents on one host.
     pub const fn new(bound: SocketAddr, gossip_port: u16) -> Self {
         let [high, low] = gossip_port.to_be_bytes();
         let ip = Ipv4Addr::new(NETWORK[0], NETWORK[1], high, low);
@@ -35,8 +38,9 @@ impl ApiEntrance {
         Self { bound, address }
     }
 
-    /// Returns a test whether a TCP connection from this host to an address ends at the API. It reads the addresses of the
-    /// host once, and only for an address with the API's port. `advertised` counts even if they cannot be read.
+    /// Returns a predicate that tells whether a TCP connection from this host to an address reaches
+    /// the API. It reads the host's addresses at most once, and only for an address with the API's
+    /// port. `advertised` counts as local even if they cannot be read.
     pub fn api_test(self, advertised: Option<IpAddr>) -> impl Fn(SocketAddr) -> bool {
         let own = LazyCell::new(own_addresses);
         move |to| self.is_api(to, |ip| advertised == Some(ip) || own.contains(&ip))
@@ -50,7 +54,7 @@ impl ApiEntrance {
         if !bound.is_unspecified() {
             return ip == bound;
         }
-        // A socket at `::` accepts IPv4, too.
+        // A socket bound to `::` also accepts IPv4.
         let has_family = bound.is_ipv6() || ip.is_ipv4();
         has_family && (ip.is_loopback() || ip.is_unspecified() || is_own(ip))
     }

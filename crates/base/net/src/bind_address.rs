@@ -21,8 +21,8 @@ use crate::interfaces::interfaces;
 /// Interval between checks that the host still has the bind address.
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
-/// Adds the bind address of services to this host if possible. Returns the address that `plane` serves, and the reason
-/// if that is another one.
+/// Adds the services' bind address to this host if possible. Returns the address that the data
+/// plane named `plane` should listen on, plus a problem if that is a fallback instead of `wanted`.
 pub fn for_plane(wanted: IpAddr, plane: &str) -> (IpAddr, Option<Problem>) {
     let place = match ensure(wanted) {
         Err(problem) => return (loopback(wanted), Some(problem)),
@@ -75,12 +75,13 @@ pub fn is_on_loopback(address: IpAddr) -> bool {
     all.any(|interface| interface.is_loopback && interface.addresses.contains(&address))
 }
 
-/// Records that the agent has added an address to `lo`, as a file in the runtime directory of its unit. Both last until
-/// the next boot. The removal of the package deletes these addresses, and none that an operator has added.
+/// Records that the agent added an address to `lo`, as a file in the systemd unit's runtime
+/// directory. Both last until the next boot. Uninstalling the package deletes the recorded
+/// addresses, but none that an operator added.
 #[cfg(target_os = "linux")]
 fn record_added_address(address: IpAddr) {
     if let Some(directory) = std::env::var_os("RUNTIME_DIRECTORY") {
-        // Without the record, the address only stays until the next boot.
+        // If the write fails, the address merely stays until the next boot.
         let _ = std::fs::write(
             std::path::Path::new(&directory).join(format!("added-{address}")),
             "",
@@ -171,7 +172,8 @@ pub fn may_add() -> Result<(), String> {
     }
 }
 
-/// All of 127/8 is bound to Linux's loopback interface, but only 127.0.0.1 elsewhere.
+/// Whether the address is usable without being added. On Linux all of 127/8 is, but elsewhere only
+/// 127.0.0.1.
 fn is_always_assigned(address: IpAddr) -> bool {
     match address {
         IpAddr::V4(v4) if v4.is_loopback() => {
@@ -181,13 +183,13 @@ fn is_always_assigned(address: IpAddr) -> bool {
     }
 }
 
-/// Whether a socket can have the address. That is not the same as an interface having it: Linux
-/// lets broadcast addresses be bound, and everything in a network namespace without addresses.
+/// Whether a socket can bind to the address. That does not prove that an interface has it: Linux
+/// allows binding broadcast addresses, and any address in a network namespace without addresses.
 fn can_bind(address: IpAddr) -> bool {
     UdpSocket::bind(SocketAddr::new(address, 0)).is_ok()
 }
 
-/// The address to use instead of one that the host lacks.
+/// Returns the loopback address of the same family, the fallback if the host lacks `wanted`.
 pub fn loopback(wanted: IpAddr) -> IpAddr {
     match wanted {
         IpAddr::V4(_) => IpAddr::V4(Ipv4Addr::LOCALHOST),

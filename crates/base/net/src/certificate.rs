@@ -1,4 +1,5 @@
-//! Fields of X.509 certificates (RFC 5280) that rustls does not reveal, also of version 1, which rustls does not read. Pure.
+//! Parses the X.509 (RFC 5280) fields that rustls does not expose, including version 1
+//! certificates, which rustls cannot read. Pure.
 
 use rustls::{
     CertificateError,
@@ -33,12 +34,12 @@ use x509_cert::{
 pub(super) struct Certificate(x509_cert::Certificate);
 
 impl Certificate {
-    /// `None` if it breaks the rules of its format. rustls accepts some of these.
+    /// Parses a DER certificate; `None` if it is malformed. rustls accepts some malformed ones.
     pub(super) fn parse(der: &[u8]) -> Option<Self> {
         x509_cert::Certificate::from_der(der).ok().map(Self)
     }
 
-    /// Whether it has version 1, and so no extensions.
+    /// Whether this is an X.509 version 1 certificate, which has no extensions.
     pub(super) fn is_v1(&self) -> bool {
         self.0.tbs_certificate().version() == Version::V1
     }
@@ -51,7 +52,8 @@ impl Certificate {
         self.0.tbs_certificate().subject()
     }
 
-    /// Whether it may issue those of servers, by the rules of OpenSSL, which accepts old forms.
+    /// Whether this is a CA that may issue server certificates, by OpenSSL's rules, which accept
+    /// legacy forms.
     pub(super) fn is_authority(&self) -> bool {
         let fields = self.0.tbs_certificate();
         let usage = fields.get_extension::<KeyUsage>();
@@ -60,7 +62,8 @@ impl Certificate {
         let mut constraints =
             extensions.filter(|extension| extension.extn_id == BasicConstraints::OID);
         let is_marked = match constraints.next() {
-            // A sequence that begins with the value `true`. The library refuses some that go on with a long path length.
+            // Match the raw DER: a sequence that starts with `cA = true`. `x509_cert` rejects some
+            // extensions with a large path length.
             Some(extension) => matches!(extension.extn_value.as_bytes(), [_, _, 1, 1, 0xff, ..]),
             None if self.is_v1() => self.issuer() == self.subject(),
             None => may_sign == Ok(Some(true)),
@@ -68,7 +71,7 @@ impl Certificate {
         is_marked && matches!(may_sign, Ok(None | Some(true))) && self.is_for_servers()
     }
 
-    /// Whether its purposes, if it names any, include the authentication of servers.
+    /// Whether the extended key usage is absent or allows server authentication.
     pub(super) fn is_for_servers(&self) -> bool {
         match self.0.tbs_certificate().get_extension::<ExtendedKeyUsage>() {
             Ok(Some((_, purposes))) => purposes
@@ -80,7 +83,7 @@ impl Certificate {
         }
     }
 
-    /// Whether it may issue others for some names only.
+    /// Whether the certificate has the Name Constraints extension.
     pub(super) fn has_name_constraints(&self) -> bool {
         let fields = self.0.tbs_certificate();
         fields
@@ -89,8 +92,10 @@ impl Certificate {
             .is_some()
     }
 
+    /// Checks the validity period.
+    ///
     /// # Errors
-    /// When it is not valid at this time.
+    /// If the certificate is expired or not yet valid at `now`.
     pub(super) fn check_period(&self, now: UnixTime) -> Result<(), CertificateError> {
         let period = self.0.tbs_certificate().validity();
         if now.as_secs() < period.not_before.to_unix_duration().as_secs() {
@@ -102,7 +107,8 @@ impl Certificate {
         }
     }
 
-    /// Whether the common name is this host. It does not count in a certificate with alternative names.
+    /// Whether the common name matches `host`. It is ignored if the certificate has DNS or IP
+    /// subject alternative names.
     pub(super) fn has_common_name(&self, host: &ServerName<'_>) -> bool {
         match self.0.tbs_certificate().get_extension::<SubjectAltName>() {
             Ok(None) => {}
@@ -114,7 +120,7 @@ impl Certificate {
         }
         let attributes = self.subject().iter();
         let common = attributes.filter(|attribute| attribute.oid == COMMON_NAME);
-        // The last one is the most specific.
+        // The last common name is the most specific.
         let name = common.last().map(|name| str::from_utf8(name.value.value()));
         let Some(Ok(name)) = name else {
             return false;
@@ -137,7 +143,7 @@ impl Certificate {
         key.to_der().ok().map(Into::into)
     }
 
-    /// Whether `issuer` has signed it.
+    /// Whether `issuer` signed this certificate.
     pub(super) fn is_issued_by(
         &self,
         issuer: &Self,
@@ -157,7 +163,7 @@ impl Certificate {
             })
     }
 
-    /// Whether the owner of its key has signed this message.
+    /// Whether `signature` over `message` verifies with this certificate's public key.
     pub(super) fn has_signed(
         &self,
         algorithm: &dyn SignatureVerificationAlgorithm,
@@ -171,7 +177,7 @@ impl Certificate {
     }
 }
 
-/// Whether it is this algorithm, in the form of rustls: without the header of its sequence.
+/// Whether `algorithm` equals `id`, which rustls encodes without the DER sequence header.
 fn is(algorithm: &AlgorithmIdentifierOwned, id: AlgorithmIdentifier) -> bool {
     let der = algorithm.to_der();
     der.is_ok_and(|der| AnyRef::from_der(&der).is_ok_and(|parsed| parsed.value() == id.as_ref()))
@@ -186,7 +192,7 @@ mod tests {
     fn authorities_are_marked_or_self_signed_with_version_1() {
         let is_authority = |name| Certificate::parse(&vector(name)).unwrap().is_authority();
         assert!(is_authority("authority") && is_authority("v1"));
-        // The second has version 3 without a mark.
+        // "wildcard" is a version 3 certificate without the CA flag.
         assert!(!is_authority("v1-issued") && !is_authority("wildcard"));
     }
 }

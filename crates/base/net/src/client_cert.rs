@@ -17,18 +17,18 @@ use crate::certificate::Certificate;
 /// Reason why a certificate and a key cannot be used. It contains no part of them.
 #[derive(Debug, PartialEq, thiserror::Error)]
 pub enum ClientCertError {
-    /// The first certificate has the public key of another pair.
+    /// The first certificate's public key does not match the private key.
     #[error("the private key does not match the certificate")]
     KeyMismatch,
-    /// One of them is damaged, or has an unsupported algorithm.
+    /// The certificate or key is corrupt, or uses an unsupported algorithm.
     #[error(transparent)]
     Unusable(Error),
 }
 
-/// Completes the settings of a client with its chain of certificates, and the key of the first one.
+/// Finishes a TLS client configuration with a client certificate chain and the leaf's private key.
 ///
 /// # Errors
-/// If they are invalid, or do not belong together.
+/// If the certificate or key is invalid, or they do not match.
 pub fn authenticate(
     builder: ConfigBuilder<ClientConfig, WantsClientCert>,
     chain: Vec<CertificateDer<'static>>,
@@ -49,7 +49,7 @@ fn require_matching_key(certified: &CertifiedKey) -> Result<(), ClientCertError>
     match public_key.zip(certified.key.public_key()) {
         Some((of_certificate, of_key)) if of_certificate == of_key => Ok(()),
         Some(_) => Err(ClientCertError::KeyMismatch),
-        // rustls reads some certificates that break the rules of their format.
+        // Fall back to rustls, which can parse some malformed certificates.
         None => certified.keys_match().map_err(|error| match error {
             Error::InconsistentKeys(InconsistentKeys::KeyMismatch) => ClientCertError::KeyMismatch,
             error => ClientCertError::Unusable(error),

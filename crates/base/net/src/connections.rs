@@ -15,7 +15,7 @@ pub use crate::linux::sock_diag::control_group_of;
 #[cfg(target_os = "linux")]
 pub use self::tables::of_process;
 
-/// Only Linux has control groups.
+/// Always returns `None`: only Linux has cgroups.
 #[cfg(not(target_os = "linux"))]
 pub fn control_group_of(
     _protocol: catalog::Protocol,
@@ -28,15 +28,15 @@ pub fn control_group_of(
 /// A TCP port of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InstancePort {
-    /// ID of the instance. That of a container is the beginning of the container's ID.
+    /// Instance ID. For a container, this is the short container ID.
     pub id: String,
     /// Address at which this host reaches it.
     pub address: SocketAddr,
-    /// Whether all its connections begin in the network of this host, at the proxy.
+    /// Whether all connections to the port come from the proxy, in this host's network namespace.
     pub is_relayed: bool,
 }
 
-/// Finds the connections of a list of ports, again and again.
+/// Lists the open connections of a fixed set of ports; meant to be polled repeatedly.
 #[derive(Debug)]
 pub struct Observer(
     #[cfg(target_os = "linux")] Vec<Option<tables::Filter>>,
@@ -44,7 +44,7 @@ pub struct Observer(
 );
 
 impl Observer {
-    /// Finds the table for each port. Blocks: it inspects all processes.
+    /// Finds the socket table to read for each port. Blocks, as it scans all processes.
     pub fn new(ports: &[InstancePort]) -> Self {
         #[cfg(target_os = "linux")]
         return Self(tables::filters(ports));

@@ -1,7 +1,7 @@
-//! Connector for checks: resolves a name, connects by TCP and starts TLS, under one deadline.
+//! Dialer for health checks: resolves a name, connects over TCP and starts TLS, under one deadline.
 //!
-//! No pool and no retries: a check must open the connection that clients of the service would have
-//! to open. The protocol over a connection belongs to `http_client` and the other checks.
+//! No pool and no retries: a check must open the same connection that clients of the service would
+//! have to open. The application protocol is left to `http_client` and the other checks.
 
 use std::{
     fmt,
@@ -37,12 +37,12 @@ use sys::{process::descriptors::is_shortage, text::cut_to_millis};
 #[derive(Debug, Clone)]
 pub struct Dialer {
     resolver: Resolver,
-    /// Settings for every application protocol.
+    /// TLS client configuration, loaded on first use and shared by all application protocols.
     tls: Arc<OnceCell<ClientConfig>>,
     entrances: Option<Entrances>,
 }
 
-/// Finds the entrance for an address that is reached only from inside its network namespace.
+/// Looks up the network namespace for an address that is reachable only from inside that namespace.
 #[derive(Clone)]
 struct Entrances(Arc<dyn Fn(IpAddr) -> Option<Namespace> + Send + Sync>);
 
@@ -64,7 +64,7 @@ pub enum Protocol {
 /// Reason for a failed connection. A retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub enum DialError {
-    /// The host has no address.
+    /// The host name could not be resolved.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     /// None of the host's addresses accepted the connection.
@@ -81,7 +81,7 @@ pub enum DialError {
     Tls {
         /// The name the certificate must carry.
         host: String,
-        /// Reason of the failure.
+        /// Why the handshake failed.
         reason: String,
     },
     /// TLS cannot be set up on this host.
@@ -89,7 +89,7 @@ pub enum DialError {
     TlsSetup {
         /// The name the certificate must carry.
         host: String,
-        /// Reason of the failure.
+        /// The underlying error.
         #[source]
         cause: io::Error,
     },
@@ -111,7 +111,7 @@ pub struct Late {
 /// Deadline of a check, for all its steps together.
 #[derive(Debug, Clone, Copy)]
 pub struct Deadline {
-    /// Time at which it passes.
+    /// When the deadline expires.
     pub at: Instant,
     limit: Duration,
 }
@@ -157,10 +157,10 @@ pub struct Address {
 }
 
 impl Address {
-    /// Reads `host:port`; the host may be empty, and an IPv6 address may go without brackets.
+    /// Parses `host:port`; the host may be empty, and an IPv6 address may omit its brackets.
     ///
     /// # Errors
-    /// Returns the reason, phrased to follow the text itself.
+    /// Returns the reason, phrased to be appended after the invalid text.
     pub fn parse(text: &str) -> Result<Self, String> {
         match split_authority(text)? {
             (host, Some(port)) => Ok(Self { host, port }),
@@ -213,8 +213,8 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
             port.ok_or_else(|| format!("{rest:?} after its host is not a port"))?,
         )
     } else {
-        // Without brackets the last group of an IPv6 address looks like a port; it is one where the
-        // rest is an address too.
+        // Without brackets, the last group of an IPv6 address looks like a port. Treat it as one
+        // only if the part before it is a valid address too.
         let is_address = |text: &str| text.parse::<Ipv6Addr>().is_ok();
         match authority.rsplit_once(':') {
             Some((host, _)) if is_address(authority) && !is_address(host) => (authority, ""),
@@ -240,8 +240,8 @@ pub(super) fn split_authority(authority: &str) -> Result<(String, Option<u16>), 
     Ok((host.to_owned(), port))
 }
 
-/// Connects to the first address that accepts. A shortage on this host ends the attempts: the error of a later address
-/// would look like one of the peer.
+/// Connects to the first address that accepts. Gives up early if this host runs out of descriptors
+/// or memory, as an error from a later address would wrongly blame the peer.
 async fn connect_any<T, F: Future<Output = io::Result<T>>>(
     addresses: &[SocketAddr],
     deadline: Deadline,
@@ -275,7 +275,8 @@ impl Dialer {
         }
     }
 
-    /// Connects from inside a network namespace to the addresses for which `find` returns an entrance.
+    /// Makes the dialer connect from inside the network namespace that `find` returns for an
+    /// address, if any.
     #[must_use]
     pub fn entering(
         self,
@@ -285,10 +286,10 @@ impl Dialer {
         Self { entrances, ..self }
     }
 
-    /// The same, trusting these certificates instead of the system's.
+    /// Like [`Dialer::new`], but trusts these certificates instead of the system's.
     ///
     /// # Errors
-    /// When none of them is valid, or TLS cannot be set up.
+    /// If none of them is valid, or TLS cannot be set up.
     pub fn trusting(
         resolver: Resolver,
         certificates: Vec<CertificateDer<'static>>,
@@ -296,10 +297,11 @@ impl Dialer {
         Self::with_trust(resolver, certificates, ValidNames::AlternativeOrCommon)
     }
 
-    /// The same, but accepts only the server with this certificate, regardless of the names in it.
+    /// Like [`Dialer::new`], but accepts only a server with exactly this certificate, regardless of
+    /// the names in it.
     ///
     /// # Errors
-    /// When TLS cannot be set up.
+    /// If TLS cannot be set up.
     pub fn pinned(
         resolver: Resolver,
         certificate: CertificateDer<'static>,
@@ -337,7 +339,8 @@ impl Dialer {
         connect_any(&endpoints, deadline, connect).await
     }
 
-    /// The same without a connection for the server, see [`half_open`]. Returns the address that accepts.
+    /// Like [`Dialer::connect`], but only probes the port, so the server application sees no
+    /// connection; see [`half_open`]. Returns the address that accepted.
     ///
     /// # Errors
     /// As [`Dialer::connect`].

@@ -1,7 +1,8 @@
-//! The sockets of a container, from `/proc/PID/net` of one of its processes. That needs no privilege. All functions block.
+//! Lists a container's sockets through `/proc/PID/net` of one of its processes, which needs no
+//! privilege. All functions block.
 //!
-//! For a table of TCP sockets the kernel searches the hash table of the whole machine, which takes 2 ms with 24 GB of memory.
-//! The counters of a network take a hundredth of that.
+//! To list TCP sockets the kernel walks the hash table of the whole machine, which takes 2 ms with
+//! 24 GB of memory. Reading a namespace's socket counters is 100 times faster.
 
 use std::{
     fs::{self, File},
@@ -16,11 +17,11 @@ use crate::{
     socket_table::{LISTEN, Socket, UNCONNECTED},
 };
 
-/// Place of the host's `/proc` in the container of an agent.
+/// Where the host's `/proc` is mounted when the agent runs in a container.
 pub const HOST_PROC: &str = "/host/proc";
 /// Maximum number of lines that are read of one table.
 const LINES_MAX: usize = 4096;
-/// Room for a file of counters. The longest has about 1,500 bytes.
+/// Buffer size for a counters file. The largest has about 1,500 bytes.
 const COUNTERS_BYTES_MAX: usize = 4096;
 
 static ROOT: LazyLock<&str> = LazyLock::new(|| match Path::new(HOST_PROC).join("self").exists() {
@@ -28,11 +29,12 @@ static ROOT: LazyLock<&str> = LazyLock::new(|| match Path::new(HOST_PROC).join("
     false => "/proc",
 });
 
-/// A process of a container. Its number may be one of another PID namespace.
+/// The PID of a process in a container. It may belong to another PID namespace than the agent's.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ContainerProcess(pub u32);
 
-/// Numbers that change when a program opens or closes a port, and seldom with its connections.
+/// Socket counters that change when a process opens or closes a port, but rarely with its
+/// connections.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct SocketCounts {
     /// TCP sockets other than established connections.
@@ -44,7 +46,7 @@ pub struct SocketCounts {
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BoundSockets {
     pub tcp: Vec<SocketAddr>,
-    /// Includes those of clients.
+    /// Bound UDP sockets, including those that act as clients.
     pub udp: Vec<SocketAddr>,
 }
 
@@ -78,7 +80,8 @@ pub fn command_lines(program: &str) -> Vec<Vec<String>> {
 
 fn is_in_container(root: &str, process: u32, id: &str) -> bool {
     let groups = fs::read_to_string(format!("{root}/{process}/cgroup")).unwrap_or_default();
-    // Podman's monitor has the ID in the name of its group, too, and runs outside of the container.
+    // Exclude Podman's `conmon`: its cgroup name also contains the ID, but it runs outside the
+    // container.
     groups.contains(id) && !groups.contains("conmon")
 }
 
@@ -88,7 +91,7 @@ impl ContainerProcess {
         find_process(&ROOT, id, likely.map(|likely| likely.0)).map(Self)
     }
 
-    /// Returns `None` if the process has ended.
+    /// Reads the socket counters of the process's network namespace; `None` if it has exited.
     pub fn counts(self) -> Option<SocketCounts> {
         let ipv4 = self.counters("sockstat")?;
         // A kernel may lack IPv6.
@@ -96,7 +99,8 @@ impl ContainerProcess {
         Some(SocketCounts::parse(&ipv4, &ipv6, &self.counters("snmp")?))
     }
 
-    /// Returns `None` unless the process still belongs to the container with this ID.
+    /// Lists the listening TCP and unconnected UDP sockets; `None` if the process no longer belongs
+    /// to the container `id`.
     pub fn sockets(self, id: &str) -> Option<BoundSockets> {
         let mut sockets = BoundSockets::default();
         let ipv6 = self.counters("sockstat6").unwrap_or_default();
@@ -111,7 +115,8 @@ impl ContainerProcess {
             addresses.sort_unstable();
             addresses.dedup();
         }
-        // This comes last: if the process belongs to the container now, the tables were those of its network.
+        // Check this last: if the PID is still in the container, the tables above came from its
+        // namespace.
         is_in_container(&ROOT, self.0, id).then_some(sockets)
     }
 
@@ -119,7 +124,7 @@ impl ContainerProcess {
         File::open(format!("{}/{}/net/{name}", *ROOT, self.0))
     }
 
-    /// The kernel returns such a file in one read.
+    /// Reads a counters file, which the kernel returns in a single read.
     fn counters(self, name: &str) -> Option<String> {
         let mut buffer = [0; COUNTERS_BYTES_MAX];
         let length = self.open(name).ok()?.read(&mut buffer).ok()?;
@@ -137,7 +142,7 @@ impl ContainerProcess {
             if let Some(socket) = Socket::parse(&line?).filter(|socket| socket.state == state) {
                 addresses.push(socket.local);
             } else if state == LISTEN {
-                // Listeners precede all connections.
+                // The kernel lists all listeners before any connection.
                 break;
             }
         }
@@ -161,7 +166,7 @@ fn in_use(counters: &str, title: &str) -> i64 {
     value(counters, title, 2)
 }
 
-/// The number in a column of the last line with this title; 0 without one.
+/// Returns the number in `column` of the last line that starts with `title`; 0 if there is none.
 fn value(counters: &str, title: &str, column: usize) -> i64 {
     let line = counters.lines().rfind(|line| line.starts_with(title));
     line.and_then(|line| line.split(' ').nth(column)?.parse().ok())

@@ -1,5 +1,6 @@
-//! Tests of the ways from a host behind NAT to one of its ports: at its interface, and through the router at its public
-//! address, which is called hairpinning (RFC 4787, section 6). No server gets a connection or a datagram.
+//! Tests how a host behind NAT can reach its own ports: directly at its interface, and through the
+//! router at its public address, which is called hairpinning (RFC 4787, section 6). No server
+//! application sees a connection or a datagram.
 
 use std::{
     io,
@@ -23,17 +24,19 @@ pub async fn listens(protocol: Protocol, address: SocketAddr) -> bool {
     }
 }
 
-/// Returns whether a TCP connection to `public` is seen to arrive at the same port of this host. One that an engine passes on
-/// to a container is not seen, and neither is one whose source port the router changes.
+/// Returns whether a TCP connection to `public` is seen to arrive at the same port of this host.
+/// The test misses connections that Docker forwards to a container, and those whose source port the
+/// router changes.
 ///
 /// # Errors
-/// That of `connect`.
+/// If `connect` fails.
 pub async fn returns(public: SocketAddr) -> io::Result<bool> {
     let stream = half_open::connect(public, None).await?;
     Ok(has_request(stream.local_addr()?.port(), public.port()))
 }
 
-/// Returns whether a bridge inside this host leads to a container. It does not for an agent that is on that bridge itself.
+/// Returns whether `container` is reached through a container bridge of this host. False for an
+/// agent that is itself attached to that bridge.
 pub fn is_on_own_bridge(container: IpAddr) -> bool {
     let all = interfaces();
     let mut bridges = all.iter().filter(|one| reach(one, &all) == Reach::Inside);

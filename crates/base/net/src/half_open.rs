@@ -1,9 +1,11 @@
-//! Test whether a TCP port accepts connections, without a connection for its server.
+//! Half-open TCP probe: tests whether a port accepts connections, without the server application
+//! seeing one.
 //!
-//! Servers such as MySQL count connections that end before their handshake, and lock the client's host out after a
-//! number of them. The kernel hands a connection to its server when the client has acknowledged it. Here the kernel
-//! delays this acknowledgement, and the connection is reset before, as by HAProxy's TCP checks
-//! (`CONNECT_DELACK_ALWAYS`). On other systems than Linux the server gets a connection that ends at once.
+//! Servers such as MySQL count connections that close before their handshake, and block the
+//! client's host after too many. The kernel hands a connection to the server only after the
+//! client's final ACK. The probe delays that ACK and resets the connection first, like HAProxy's
+//! TCP checks (`CONNECT_DELACK_ALWAYS`). On systems other than Linux the server gets a connection
+//! that closes at once.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -16,20 +18,20 @@ use crate::namespace::tcp_socket;
 /// Succeeds if a socket listens at `address`.
 ///
 /// # Errors
-/// That of `connect`.
+/// If `connect` fails.
 pub async fn test(address: SocketAddr) -> io::Result<()> {
     test_behind(address, None).await
 }
 
-/// The same behind `entrance`, if there is one.
+/// Like [`test()`], but connects from inside the network namespace `entrance`, if given.
 ///
 /// # Errors
-/// That of [`tcp_socket`] or `connect`.
+/// If [`tcp_socket`] or `connect` fails.
 pub async fn test_behind(address: SocketAddr, entrance: Option<Namespace>) -> io::Result<()> {
     connect(address, entrance).await.map(drop)
 }
 
-/// Returns a connection that its server does not get, if it is dropped at once.
+/// Opens a half-open connection, which the server application never sees if it is dropped at once.
 pub(crate) async fn connect(
     address: SocketAddr,
     entrance: Option<Namespace>,
@@ -37,8 +39,8 @@ pub(crate) async fn connect(
     let (socket, address) = tcp_socket(address, entrance)?;
     #[cfg(target_os = "linux")]
     {
-        // Linux delays the acknowledgement by up to 200 ms (`TCP_DELACK_MAX`). A system that only resembles it may not know
-        // the option, and then the server gets the connection.
+        // Linux delays the ACK by up to 200 ms (`TCP_DELACK_MAX`). A Linux-compatible system may
+        // lack the option; then the server just sees the connection.
         let _ = rustix::net::sockopt::set_tcp_quickack(&socket, false);
         // Closing the socket sends a reset.
         socket.set_zero_linger()?;
@@ -74,7 +76,8 @@ mod tests {
             for _ in 0..100 {
                 test(address).await.unwrap();
             }
-            // Connections are accepted in their order, so the first one is that of a client.
+            // Connections are accepted in order, so the first one must be this real client, not the
+            // probe.
             let client = TcpStream::connect(address).await.unwrap();
             let (_, peer) = listener.accept().await.unwrap();
             assert_eq!(peer, client.local_addr().unwrap());

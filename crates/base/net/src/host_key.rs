@@ -1,10 +1,11 @@
-//! Key pair of a host, and the TLS settings with which hosts prove their pairs to each other.
+//! A host's key pair, and the TLS configuration with which hosts authenticate each other.
 //!
-//! Both sides of a connection present a public key in place of a certificate (RFC 7250). The handshake accepts any key whose
-//! owner signs it, so it only tells who the peer is. The caller then decides by the peer's fingerprint and its *passes*.
+//! Both sides of a connection present a raw public key in place of a certificate (RFC 7250). The
+//! handshake accepts any key that the peer can sign with, so it only identifies the peer. The
+//! caller then authorises it by its fingerprint and its *passes*.
 //!
-//! A [`Pass`] shows that a host has a gossip key. It is bound to the host's public key, so it is of no use to any other
-//! host, and it reveals nothing of the gossip key.
+//! A [`Pass`] proves that a host has a gossip key. It is bound to the host's public key, so it is
+//! useless to any other host, and it reveals nothing about the gossip key.
 
 use std::{fmt, io, sync::Arc};
 
@@ -39,12 +40,13 @@ use subtle::ConstantTimeEq as _;
 
 /// Salt of the keys that are derived from gossip keys.
 const SALT: &[u8] = b"sidecar-tunnel/1";
-/// Beginning of the message of a pass.
+/// Domain-separation prefix of the HMAC input for a [`Pass`].
 const PASS_LABEL: &[u8] = b"sidecar-pass/1";
 /// PKCS #8 encoding of an Ed25519 key, up to its seed (RFC 8410, 7).
 const PKCS8_PREFIX: &[u8] = b"\x30\x2e\x02\x01\x00\x30\x05\x06\x03\x2b\x65\x70\x04\x22\x04\x20";
 
-/// Returns the key for passes that belongs to a gossip key. Only this one leaves the agent's process.
+/// Derives the key that signs passes from a gossip key. Only the derived key leaves the agent's
+/// process.
 pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
     let mut seed = [0; 32];
     let secret = Salt::new(HKDF_SHA256, SALT).extract(gossip_key);
@@ -55,7 +57,7 @@ pub fn derive_key(gossip_key: &[u8]) -> TunnelKey {
     TunnelKey(seed)
 }
 
-/// Returns the fingerprint of a public key. It also names a secret without revealing it.
+/// Returns the fingerprint of a public key. Also used to identify a secret without revealing it.
 pub fn fingerprint_of(bytes: &[u8]) -> Fingerprint {
     Fingerprint(first_half(digest(&SHA256, bytes).as_ref()))
 }
@@ -64,7 +66,7 @@ fn first_half(hash: &[u8]) -> [u8; 16] {
     *hash.first_chunk().expect("invariant: SHA-256 has 32 bytes")
 }
 
-/// Returns the fingerprint of the key that the peer has proved; `None` before the end of the handshake.
+/// Returns the fingerprint of the peer's authenticated key; `None` until the handshake completes.
 pub fn peer_of(connection: &CommonState) -> Option<Fingerprint> {
     Some(fingerprint_of(connection.peer_certificates()?.first()?))
 }
@@ -104,7 +106,7 @@ impl fmt::Debug for KeyPair {
     }
 }
 
-/// Evidence that one host has one key: the first half of an HMAC of its fingerprint.
+/// Proof that a host has a gossip key: the first half of an HMAC over the host's fingerprint.
 #[derive(Debug, Clone, Copy, Serialize, Deserialize)]
 pub struct Pass(pub [u8; Self::BYTES]);
 
@@ -152,8 +154,8 @@ pub fn client_config(
     Ok(Arc::new(config))
 }
 
-/// Returns the settings of a server that accepts these `protocols`, the preferred one first. Its request for the client's
-/// key has the `hints`.
+/// Returns the TLS configuration of a server that accepts these ALPN `protocols`, the preferred one
+/// first. `hints` are sent in its request for the client's key.
 ///
 /// # Errors
 /// If the TLS library rejects a setting.
@@ -168,7 +170,7 @@ pub fn server_config(
         .with_client_cert_verifier(AnyKey::with_hints(hints))
         .with_cert_resolver(own);
     config.alpn_protocols = protocols.iter().map(|name| name.to_vec()).collect();
-    // Each connection proves its key anew.
+    // Disable session resumption, so that each connection authenticates again.
     config.send_tls13_tickets = 0;
     Ok(Arc::new(config))
 }
@@ -267,7 +269,8 @@ mod tests {
         assert!(!has_pass(host, &[], &key));
     }
 
-    /// Hosts of different versions must agree on them. The values are from Python's `hmac` and OpenSSL.
+    /// Hosts of different versions must derive the same values. The expected ones come from
+    /// Python's `hmac` and OpenSSL.
     #[test]
     fn derived_values_are_stable() {
         let key = derive_key(b"0123456789abcdef");

@@ -42,12 +42,13 @@ use super::{
 
 /// Maximum number of redirects that a request follows.
 pub const REDIRECTS_MAX: usize = 10;
-/// Maximum length of a body that is read, in bytes; the connection is closed on the rest.
+/// Maximum number of body bytes to read; after that the connection is closed.
 pub const BODY_BYTES_MAX: usize = 64 * 1024;
 /// Maximum length of a body that is kept for messages, in bytes.
 pub const BODY_START_BYTES_MAX: usize = 1024;
-/// Maximum length of a response head, in bytes, and of its number of fields: cookies and security policies
-/// take tens of kilobytes. The buffer of a connection grows to it only for such a response.
+/// Limits on a response head: its size in bytes, and its number of header fields. Cookies and
+/// security policies can take tens of kilobytes. The connection's buffer grows this large only when
+/// needed.
 const HEAD_BYTES_MAX: usize = 256 * 1024;
 const HEAD_FIELDS_MAX: usize = 2000;
 /// Maximum number of cookies taken from a response.
@@ -94,7 +95,7 @@ struct RequestContent {
     /// A JSON document; makes the request a POST.
     json: Option<Bytes>,
     cookie: String,
-    /// A command: a POST without a document.
+    /// Whether to send a POST even without a JSON body, as API commands do.
     command: bool,
     headers: HeaderMap,
 }
@@ -115,7 +116,7 @@ pub enum HttpError {
     Dial {
         /// The URL.
         url: String,
-        /// Reason of the failure; never [`DialError::Late`].
+        /// The connection error; never [`DialError::Late`].
         #[source]
         cause: DialError,
     },
@@ -130,7 +131,7 @@ pub enum HttpError {
     Answer {
         /// The URL.
         url: String,
-        /// Reason of the failure.
+        /// What went wrong.
         reason: String,
     },
     /// More than [`REDIRECTS_MAX`] redirects.
@@ -141,14 +142,15 @@ pub enum HttpError {
         /// Target of the last redirect.
         last: String,
     },
-    /// A request with header fields failed after a redirect. The text omits the cause: the redirect may repeat them.
+    /// A request with custom headers failed after a redirect. The message omits the cause, because
+    /// the redirect URL may echo those headers.
     #[error(
         "{url} redirects to a URL that cannot be requested; it may repeat header fields, so it is not shown"
     )]
     Redirected {
         /// The URL of the first request.
         url: String,
-        /// Reason of the failure.
+        /// The error of the redirected request.
         #[source]
         cause: Box<Self>,
     },
@@ -175,10 +177,10 @@ pub struct Answer {
 }
 
 impl Answer {
-    /// Next piece of the body; `None` at its end.
+    /// Returns the next chunk of the body; `None` at its end.
     ///
     /// # Errors
-    /// When the connection breaks.
+    /// If the connection breaks.
     pub async fn next(&mut self) -> Result<Option<Bytes>, HttpError> {
         self.body.next().await.map_err(|error| HttpError::Answer {
             url: self.url.clone(),
@@ -186,10 +188,10 @@ impl Answer {
         })
     }
 
-    /// The whole body.
+    /// Reads the whole body.
     ///
     /// # Errors
-    /// When not all of it comes in time, or it is longer than `bytes_max`.
+    /// If it is not complete by `deadline`, or is longer than `bytes_max`.
     pub async fn document(self, bytes_max: usize, deadline: Deadline) -> Result<Bytes, HttpError> {
         let url = self.url;
         let reading = self.body.whole(bytes_max, None);
@@ -204,7 +206,7 @@ impl Answer {
     }
 }
 
-/// One response seen from the redirect loop.
+/// Result of a single request in the redirect loop.
 enum ExchangeOutcome {
     Done(Answer),
     /// A redirect; `keeps_body` if the content is to be sent again.
@@ -386,7 +388,8 @@ impl HttpClient {
         })
     }
 
-    /// Boxed, since each crate that awaits an `async fn` compiles its own copy.
+    /// Sends a single request. The future is boxed, since each crate that awaits an `async fn`
+    /// compiles its own copy.
     fn exchange<'a>(
         &'a self,
         target: &'a HttpUrl,
@@ -429,7 +432,8 @@ async fn send_request<S>(
 where
     S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
 {
-    // hyper's error does not tell another protocol from a broken connection if the server greets before the request.
+    // Inspect the first bytes: if the server speaks first, hyper's error does not distinguish
+    // another protocol from a broken connection.
     let is_http = Arc::new(OnceLock::new());
     let is_http_writer = is_http.clone();
     let stream = InspectReader::new(stream, move |bytes: &[u8]| {
@@ -526,7 +530,8 @@ fn redirect(head: &Parts) -> Option<String> {
     (!location.is_empty()).then_some(location)
 }
 
-/// Beginning of a body that may be endless, slow or broken; the status is known already.
+/// Reads the beginning of a body on a best-effort basis: it may be endless, slow or broken, and the
+/// status is already known.
 async fn body_start(mut body: Body, body_deadline: Instant) -> Bytes {
     let mut start = BytesMut::new();
     let mut seen = 0;
@@ -540,7 +545,7 @@ async fn body_start(mut body: Body, body_deadline: Instant) -> Bytes {
     start.freeze()
 }
 
-/// An error with its causes: hyper's own text names only the phase.
+/// Formats an error with its chain of causes, since hyper's own message names only the phase.
 pub fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();

@@ -1,7 +1,7 @@
-//! HTTP/1.1 client connection and its response bodies, shared by all clients of this program.
+//! HTTP/1.1 client connection and its response bodies, shared by all of sidecar's HTTP clients.
 //!
-//! Deadlines, authentication and retries belong to the callers. A connection ends when it and all of its responses are
-//! dropped.
+//! Deadlines, authentication and retries are left to the callers. A connection closes when it and
+//! all of its responses are dropped.
 
 use std::{sync::Arc, time::Duration};
 
@@ -21,7 +21,7 @@ use tokio::{
 };
 use tokio_util::task::AbortOnDropHandle;
 
-/// Any connection. In a box, it lets all kinds share one copy of the code of a protocol.
+/// Any byte stream. Boxing it lets all stream types share one compiled copy of the protocol code.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
 
 impl<T: AsyncRead + AsyncWrite + Unpin + Send> Stream for T {}
@@ -49,7 +49,7 @@ pub enum BodyError {
     /// The body is larger than the caller allows.
     #[error("more than {0} bytes")]
     TooLong(usize),
-    /// No data arrived for this long.
+    /// No data arrived within the idle timeout.
     #[error("nothing for {0:?}")]
     Silent(Duration),
 }
@@ -65,10 +65,10 @@ impl HttpConnection {
         Self::open_with(&http1::Builder::new(), stream).await
     }
 
-    /// The same, with these settings.
+    /// Like [`HttpConnection::open`], with custom hyper settings.
     ///
     /// # Errors
-    /// When the connection breaks.
+    /// If the connection breaks.
     pub async fn open_with(
         settings: &http1::Builder,
         stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,

@@ -1,6 +1,8 @@
-//! The HTTP server of xDS, `haproxy-api` and the sample service. The API has its own, with limits for strangers.
+//! The HTTP server used by xDS, `haproxy-api` and the sample service. The agent's API has its own,
+//! with limits for untrusted clients.
 //!
-//! `axum::serve` and tonic's server would each compile hyper's HTTP/1.1 and HTTP/2 again, in each calling crate.
+//! `axum::serve` and tonic's server would each compile hyper's HTTP/1.1 and HTTP/2 again, in each
+//! calling crate.
 
 use std::pin::pin;
 
@@ -54,11 +56,11 @@ async fn serve_connection(
     protocols: Protocols,
     shutdown: CancellationToken,
 ) {
-    // It fails only for a connection that has ended already.
+    // This fails only if the connection is already closed.
     let _ = stream.set_nodelay(true);
     let service = TowerToHyperService::new(router);
     let mut connection = pin!(protocols.serve_connection(TokioIo::new(stream), service));
-    // An error concerns only this client.
+    // Connection errors are ignored, as they affect only this client.
     if shutdown
         .run_until_cancelled(connection.as_mut())
         .await

@@ -1,4 +1,5 @@
-//! A network interface, and the way to an address through one. `linux::rtnetlink` reads them, and `interfaces` exports them.
+//! Types for a network interface and for the next hop to an address. `linux::rtnetlink` reads them
+//! from the kernel, and `interfaces` re-exports them.
 
 use std::net::IpAddr;
 
@@ -8,7 +9,7 @@ pub const LOOPBACK: u32 = 1;
 /// A network interface.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Interface {
-    /// Number, in the order of creation.
+    /// Interface index, assigned in order of creation.
     pub index: u32,
     /// Name such as `eth0`.
     pub name: String,
@@ -17,26 +18,27 @@ pub struct Interface {
     pub kind: String,
     /// Index of the bridge or bond that this interface is a port of.
     pub master: Option<u32>,
-    /// Whether it is switched on.
+    /// Whether the interface is administratively up.
     pub is_up: bool,
     /// Whether it is the loopback interface.
     pub is_loopback: bool,
-    /// Its addresses.
+    /// The IP addresses assigned to the interface.
     pub addresses: Vec<IpAddr>,
-    /// Whether one of its addresses is part of a larger network. Link-local addresses of IPv6 do not count.
+    /// Whether the interface has an address with a subnet, rather than only `/32` or `/128`
+    /// addresses. IPv6 link-local addresses do not count.
     pub has_network: bool,
 }
 
-/// Way from this host to an address.
+/// How packets from this host are routed to an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum NextHop {
-    /// The address is one of this host.
+    /// The address belongs to this host.
     Own,
     /// The address is on the link of the interface with this index.
     Direct(u32),
     /// The address is behind a router on the link of the interface with this index.
     Routed(u32),
-    /// There is no route to a single machine, or the system does not name its interface.
+    /// There is no unicast route, or the system does not report its interface.
     Unknown,
 }
 

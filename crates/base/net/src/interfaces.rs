@@ -20,11 +20,12 @@ pub fn bridge_port(_: IpAddr) -> Option<catalog::BridgePort> {
 /// Likelihood that other hosts reach the addresses of an interface, best first.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Reach {
-    /// A network card, or a virtual one that takes its place.
+    /// A physical network card, or a virtual one that replaces it.
     Network,
     /// An overlay, a dummy or the loopback interface: mostly addresses of pods or of a cluster's services.
     Overlay,
-    /// A bridge of a container engine or of virtual machines: each host has the same.
+    /// A host-internal bridge for containers or virtual machines, with the same address on every
+    /// host.
     Inside,
 }
 
@@ -32,10 +33,10 @@ pub enum Reach {
 const OVERLAYS: [&str; 8] = [
     "dummy", "geneve", "gre", "gretap", "ip6tnl", "ipip", "sit", "vxlan",
 ];
-/// Kinds of bridge ports behind which the host's own network lies. So do ports without a kind, which are
-/// network cards.
+/// Kinds of bridge ports that are uplinks to the host's own network. The empty kind is a physical
+/// network card.
 const UPLINKS: [&str; 4] = ["", "bond", "team", "vlan"];
-/// Beginnings of the names of host-only networks, which VirtualBox and VMware make without a kind.
+/// Name prefixes of the host-only interfaces of VirtualBox and VMware, which report no kind.
 const HOST_ONLY: [&str; 2] = ["vboxnet", "vmnet"];
 /// Kinds of the pairs of interfaces that join two network namespaces.
 const PAIRS: [&str; 2] = ["netkit", "veth"];
@@ -56,11 +57,12 @@ pub fn reach(interface: &Interface, all: &[Interface]) -> Reach {
     }
 }
 
-/// Returns whether only containers of this host are on the link of `interface`, one of `all`. `host` is the address of this
-/// host in the cluster.
+/// Returns whether only this host's containers are on the link of `interface`, one of `all`. `host`
+/// is this host's address in the cluster.
 ///
-/// Engines join containers by a bridge of pairs, or by a route to each pair (Calico, Cilium). The network cards of a
-/// host that is a container itself are pairs, too, but have the host's address or a network.
+/// Container engines attach containers with veth pairs, either on a bridge or with a route to each
+/// pair (Calico, Cilium). If the host is itself a container, its uplinks are veth pairs too, but
+/// those have the host's address or a subnet.
 pub fn leads_to_containers(interface: &Interface, all: &[Interface], host: Option<IpAddr>) -> bool {
     let is_pair = |interface: &Interface| PAIRS.contains(&interface.kind.as_str());
     if host.is_some_and(|host| interface.addresses.contains(&host)) {
@@ -78,8 +80,8 @@ pub fn ports<'a>(master: &Interface, all: &'a [Interface]) -> impl Iterator<Item
     all.iter().filter(move |port| port.master == index)
 }
 
-/// The interfaces of this host. Where the kernel does not list them, one with the source address of the
-/// default route.
+/// Lists this host's interfaces. If netlink fails, returns a single placeholder with the default
+/// route's source address.
 #[cfg(target_os = "linux")]
 pub fn interfaces() -> Vec<Interface> {
     rtnetlink::interfaces().unwrap_or_else(|error| {
@@ -95,7 +97,7 @@ pub fn interfaces() -> Vec<Interface> {
 }
 
 fn default_route_interface() -> Vec<Interface> {
-    // A block reserved for documentation.
+    // Any external address selects the default route; this one is reserved for documentation.
     let address = source_towards(Ipv4Addr::new(192, 0, 2, 1).into());
     let interface = Interface {
         is_up: true,
@@ -117,7 +119,7 @@ pub fn any_source(destination: IpAddr) -> SocketAddr {
 /// up the route and sends nothing.
 pub fn source_towards(destination: IpAddr) -> Option<IpAddr> {
     let socket = match UdpSocket::bind(any_source(destination)) {
-        // Other programs have all UDP ports, which changes no route.
+        // All UDP ports are in use, so ask the kernel for the route through netlink instead.
         #[cfg(target_os = "linux")]
         Err(error) if error.kind() == std::io::ErrorKind::AddrInUse => {
             return rtnetlink::source_towards(destination);

@@ -1,4 +1,5 @@
-//! Names, addresses and outgoing connections. No code here calls libc's resolver.
+//! Networking: name resolution, addresses and outgoing connections. Nothing here calls libc's
+//! resolver.
 
 pub mod advertise;
 pub mod api_beacon;
@@ -42,7 +43,8 @@ const RESERVED: &AsciiSet = &NON_ALPHANUMERIC
     .remove(b'_')
     .remove(b'~');
 
-/// A text as a segment of a path or a value of a query: everything but RFC 3986's unreserved characters as `%XX`.
+/// Percent-encodes text for a URL path segment or query value: everything but RFC 3986's unreserved
+/// characters becomes `%XX`.
 pub fn percent_encoded(text: &str) -> String {
     utf8_percent_encode(text, RESERVED).to_string()
 }

@@ -1,7 +1,7 @@
-//! Interfaces of the Linux kernel and of systemd. Modules that also work on other systems are outside of this one.
+//! Linux-only APIs of the kernel and of systemd. Portable modules live elsewhere.
 //!
-//! `netlink` has the messages. `rtnetlink` uses them for interfaces and routes, `sock_diag` for sockets, and `nft` for the
-//! packet filter.
+//! `netlink` encodes the messages. `rtnetlink` uses them for interfaces and routes, `sock_diag` for
+//! sockets, and `nft` for the packet filter.
 
 pub mod bridge_client;
 pub(crate) mod bridge_port;

@@ -8,7 +8,8 @@ use std::{io, net::SocketAddr};
 use catalog::Namespace;
 use tokio::net::TcpSocket;
 
-/// Creates a socket for a connection to `address`, behind `entrance` if there is one. Also returns the address to connect to.
+/// Creates a TCP socket for connecting to `address`, inside the network namespace `entrance` if
+/// given. Also returns the address to connect to.
 ///
 /// # Errors
 /// As [`inside`].
@@ -22,7 +23,7 @@ pub fn tcp_socket(
     })
 }
 
-/// The same for any socket that `create` makes for the address to connect to.
+/// Like [`tcp_socket`], for any type of socket. `create` gets the address to connect to.
 ///
 /// # Errors
 /// As [`inside`].
@@ -38,11 +39,11 @@ pub fn socket<S>(
     Ok((inside(process, inode, || create(address))?, address))
 }
 
-/// Calls `create` inside the network namespace of `process`, if that still has this `inode`. It runs on the calling
-/// thread, so in a task it must not block.
+/// Calls `create` inside the network namespace of `process`, if that namespace still has this
+/// `inode`. `create` runs on the calling thread, so in an async task it must not block.
 ///
 /// # Errors
-/// If the process has ended, if this one lacks the privileges, or if `create` fails.
+/// If `process` has exited, this process lacks the privileges, or `create` fails.
 #[cfg(target_os = "linux")]
 pub fn inside<T>(
     process: u32,
@@ -64,12 +65,13 @@ pub fn inside<T>(
     if other.metadata()?.ino() != inode {
         return Err(io::ErrorKind::NotFound.into());
     }
-    // The owner of a user namespace may enter its networks, but not return.
+    // First check that the thread could return: the owner of a user namespace may enter its network
+    // namespaces, but not come back.
     enter(&own)?;
     enter(&other)?;
     let created = create();
     if enter(&own).is_err() {
-        // All later sockets of this thread would belong to the container.
+        // Abort, or all later sockets of this thread would be created in the container's namespace.
         std::process::abort();
     }
     created

@@ -1,7 +1,7 @@
 //! Certificates and private keys in PEM (RFC 7468).
 //!
-//! Any of these files may hold a key, by mistake or not. So errors name a line and what is expected there, and repeat no
-//! content, as those of rustls do.
+//! Any of these files may contain a private key, if only by mistake. So, unlike rustls's errors,
+//! these name only a line and what was expected there, and never quote content.
 
 use data_encoding::BASE64_MIME_PERMISSIVE;
 use rustls::pki_types::{
@@ -10,22 +10,22 @@ use rustls::pki_types::{
 };
 use zeroize::Zeroizing;
 
-/// Reason why a text has not the wanted objects.
+/// Why PEM text does not contain the expected objects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum PemError {
-    /// No section of this kind.
+    /// The text has no certificate section.
     #[error("no certificate in it")]
     NoCertificate,
-    /// No section of this kind, or an encrypted one.
+    /// The text has no private key section, or only an encrypted one.
     #[error("no private key in it")]
     NoPrivateKey,
-    /// Line breaks were lost.
+    /// The `BEGIN` line has trailing text, because line breaks were lost.
     #[error("line {0}: expected a line break after -----BEGIN …")]
     Joined(usize),
-    /// The end is missing, or another section begins before it.
+    /// The `END` line is missing, or another section begins before it.
     #[error("line {0}: expected an -----END … after this -----BEGIN …; the file is incomplete")]
     Unfinished(usize),
-    /// Other characters, or too few.
+    /// The section contains invalid or truncated base64.
     #[error("line {0}: expected only base64 between this -----BEGIN … and its -----END …")]
     NotBase64(usize),
 }
@@ -42,10 +42,10 @@ pub fn certificates(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemErro
     }
 }
 
-/// The certificates of a bundle, at least one. Like other programs, leaves out broken ones.
+/// Parses a CA bundle, skipping broken certificates as other programs do.
 ///
 /// # Errors
-/// When there is no valid one.
+/// If there is no valid certificate.
 pub fn authorities(text: &[u8]) -> Result<Vec<CertificateDer<'static>>, PemError> {
     let valid: Vec<_> = objects(text).into_iter().filter_map(Result::ok).collect();
     match valid.is_empty() {
@@ -63,7 +63,8 @@ pub fn private_key(text: &[u8]) -> Result<PrivateKeyDer<'static>, PemError> {
     first.unwrap_or(Err(PemError::NoPrivateKey))
 }
 
-/// The sections that contain a `T`. Without any, the fault of the first broken section, which may have been one.
+/// Parses the sections that contain a `T`. If there are none, returns the error of the first broken
+/// section, which may have been meant as a `T`.
 fn objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
     let (mut objects, mut fault) = (Vec::new(), None);
     for section in sections(text) {
@@ -90,7 +91,7 @@ fn objects<T: PemObject>(text: &[u8]) -> Vec<Result<T, PemError>> {
 }
 
 struct Section<'a> {
-    /// Its first line after `-----BEGIN `.
+    /// The rest of the first line, after `-----BEGIN `.
     label: &'a [u8],
     /// Number of that line, from 1.
     line: usize,

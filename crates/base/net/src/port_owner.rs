@@ -1,4 +1,5 @@
-//! Program that uses a port, as far as this user may see. Linux only; elsewhere the result is `None`.
+//! Finds the process that uses a port, among those visible to this user. Linux only; elsewhere the
+//! result is `None`.
 
 use std::{fs, net::SocketAddr, path::Path};
 
@@ -10,7 +11,7 @@ use crate::socket_table::{LISTEN, Socket};
 /// Maximum number of processes to inspect.
 pub(crate) const PROCESSES_MAX: usize = 32_768;
 
-/// A process that has a port. It is displayed as `nginx (pid 12)`.
+/// A process that has bound a port. It is displayed as `nginx (pid 12)`.
 #[derive(Debug)]
 pub struct Owner {
     pub name: String,
@@ -23,7 +24,7 @@ impl std::fmt::Display for Owner {
     }
 }
 
-/// The program whose socket keeps others from binding `address` with this protocol.
+/// Returns the process whose socket prevents binding `address` with this protocol.
 #[cfg(target_os = "linux")]
 pub fn of(protocol: Protocol, address: SocketAddr) -> Option<Owner> {
     let name = match protocol {
@@ -53,7 +54,7 @@ pub(crate) fn processes_in(root: &Path) -> impl Iterator<Item = u32> {
     entries.filter_map(|entry| entry.file_name().to_str()?.parse().ok())
 }
 
-/// Name of a process; empty if it has ended.
+/// Returns the name of a process; empty if it has exited.
 #[cfg(target_os = "linux")]
 pub fn process_name(process: u32) -> String {
     let name = fs::read_to_string(format!("/proc/{process}/comm")).unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Problems of the agent's own ports.
+//! Diagnoses failures to bind the agent's own ports.
 
 use std::{
     io,
@@ -15,7 +15,7 @@ const DNS_PORT: u16 = 53;
 /// Number of following ports among which a free one is suggested.
 const SUGGESTIONS_MAX: u16 = 20;
 
-/// A port of the agent's own.
+/// One of the ports on which the agent itself listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum AgentPort {
     Gossip,
@@ -25,7 +25,8 @@ pub enum AgentPort {
 }
 
 impl AgentPort {
-    /// Returns the part of the agent, the name of the port, and the variables of its number and its address.
+    /// Returns the problem's `part`, the port's display name, and the environment variables that
+    /// set its number and its address.
     pub fn names(self) -> [&'static str; 4] {
         match self {
             Self::Gossip => [
@@ -105,7 +106,8 @@ impl AgentPort {
         }
     }
 
-    /// Skips the direct neighbours, as the defaults of xDS and the API are next to each other.
+    /// Finds a free port to suggest. Skips the next port, as the defaults of xDS and the API are
+    /// adjacent.
     fn free_port_after(self, address: SocketAddr) -> Option<SocketAddr> {
         let ports = (2..SUGGESTIONS_MAX).filter_map(|step| address.port().checked_add(step));
         let mut addresses = ports.map(|port| SocketAddr::new(address.ip(), port));

@@ -1,7 +1,7 @@
-//! Test whether a container still has its address: see [`Residence`]. It needs no privilege, no engine and no agent, takes
-//! two system calls, and waits for no lock of the kernel.
+//! Checks that a container still owns its IP address; see [`Residence`]. The check needs no
+//! privilege, Docker daemon or agent, takes two system calls, and waits for no kernel lock.
 //!
-//! It has to pass after each connect to a private port, and before each datagram to one.
+//! It must pass after each connect to a private port, and before each datagram sent to one.
 
 use std::{
     io::{self, ErrorKind},
@@ -15,8 +15,9 @@ use rustix::{
     process::{Pid, test_kill_process},
 };
 
-/// Succeeds if the container is still there, or if the address is not that of a container. So a connection that was
-/// established before this call leads to the container. `socket` is any socket in the network of this host.
+/// Succeeds if the container still owns its address, or if the address is not a container's. A
+/// connection established before a successful call therefore leads to that container. `socket` is
+/// any socket in the host's network namespace.
 ///
 /// # Errors
 /// `ConnectionRefused` otherwise.
@@ -36,8 +37,9 @@ pub fn confirm(residence: Option<Residence>, socket: impl AsFd) -> io::Result<()
     Err(io::Error::new(ErrorKind::ConnectionRefused, reason))
 }
 
-/// Lets a socket that is to connect to `address` send only to the bridge of the container. A later route, such as that of a
-/// VPN, may lead the address to another machine. Linux before 5.7 allows this only with `CAP_NET_RAW`.
+/// Binds a socket that will connect to `address` to the container's bridge. Otherwise a route added
+/// later, for example by a VPN, could send its packets to another machine. Linux before 5.7
+/// requires `CAP_NET_RAW` for this.
 pub fn confine(residence: Option<Residence>, socket: impl AsFd, address: SocketAddr) {
     #[cfg(target_os = "linux")]
     if let Some(Residence::Known {
@@ -57,9 +59,9 @@ pub fn confine(residence: Option<Residence>, socket: impl AsFd, address: SocketA
     let _ = (residence, socket, address);
 }
 
-/// Returns whether the container was known at its address, and is no longer there.
+/// Returns whether the container was known to own its address, and no longer does.
 pub fn has_ended(residence: Residence) -> bool {
-    // A shortage of descriptors ends no container.
+    // Running out of descriptors does not mean that the container is gone.
     let Ok(socket) = UnixDatagram::unbound() else {
         return false;
     };
@@ -80,7 +82,7 @@ fn port_at(_: u32, _: u32, _: impl AsFd) -> Option<BridgePort> {
 
 fn is_running(process: u32) -> bool {
     let process = i32::try_from(process).ok().and_then(Pid::from_raw);
-    // A process of another user refuses the test, and so exists.
+    // Only ESRCH means that the process is gone; that of another user yields EPERM.
     process.is_some_and(|process| test_kill_process(process) != Err(Errno::SRCH))
 }
 

@@ -1,9 +1,10 @@
-//! Name resolution as `getaddrinfo` does it, without libc: `getaddrinfo` loads modules at run time, which
-//! crashes static glibc programs.
+//! Name resolution like `getaddrinfo`, but without libc: `getaddrinfo` loads modules at run time,
+//! which crashes static glibc programs.
 //!
-//! The rules are those of resolv.conf(5): name servers are queried in the order of the file, and the next one
-//! after a timeout, SERVFAIL or REFUSED. Both `/etc/hosts` and `/etc/resolv.conf` are read again when they
-//! change. Libraries for this query several servers at a time, or stop at the first refusal.
+//! The rules are those of resolv.conf(5): name servers are queried in file order, moving on to the
+//! next after a timeout, SERVFAIL or REFUSED. Both `/etc/hosts` and `/etc/resolv.conf` are reread
+//! when they change. Existing resolver libraries differ: they query several servers at a time, or
+//! stop at the first REFUSED.
 
 mod hosts;
 mod order;
@@ -41,7 +42,8 @@ use sys::process::descriptors;
 const CACHE_TTL_MAX: Duration = Duration::from_secs(30);
 /// Maximum number of names in the cache.
 const CACHED_NAMES_MAX: usize = 1024;
-/// Time for the second address family after the first has answered. Some name servers ignore AAAA queries.
+/// How long to wait for the second address family after the first has answered. Some name servers
+/// ignore AAAA queries.
 const SECOND_FAMILY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of targets of an SRV name.
 const SRV_TARGETS_MAX: usize = 64;
@@ -53,7 +55,7 @@ const DNS_PORT: u16 = 53;
 #[derive(Debug, Clone)]
 pub struct Resolver {
     inner: Arc<Inner>,
-    /// See [`Self::with_static_addresses`].
+    /// Source of static addresses that override DNS; see [`Self::with_static_addresses`].
     host_rx: Option<watch::Receiver<LocalHost>>,
 }
 
@@ -65,7 +67,8 @@ struct Inner {
     system: Mutex<Option<Arc<SystemConfig>>>,
 }
 
-/// Both files as last read, with the answers that belong to them.
+/// The parsed `/etc/resolv.conf` and `/etc/hosts`, with the DNS answers cached under that
+/// configuration.
 #[derive(Debug)]
 struct SystemConfig {
     stamps: [Option<FileStamp>; 2],
@@ -77,9 +80,9 @@ struct SystemConfig {
 /// The result of a lookup.
 #[derive(Debug, Clone)]
 struct Addresses {
-    /// Never empty.
+    /// The resolved addresses. Never empty.
     listed: Vec<IpAddr>,
-    /// Whether the name may have more, because the query for one address family has failed.
+    /// Whether addresses may be missing, because the query for one address family failed.
     is_partial: bool,
 }
 
@@ -100,7 +103,7 @@ pub struct ResolveError {
     pub name: String,
     /// The result of the last query.
     pub reason: String,
-    /// The error of this host that kept the resolver from asking a name server.
+    /// The local error, such as running out of file descriptors, that prevented a query.
     #[source]
     pub shortage: Option<io::Error>,
 }
@@ -137,17 +140,20 @@ impl Resolver {
         let (host, name) = (self.host_rx.as_ref()?.borrow(), name.to_ascii_lowercase());
         let address = *host.static_addresses.get(&name)?;
         if host.own_names.contains(&name) {
-            // Clients get whichever of the two the server listens on.
+            // The name refers to this host: clients get whichever of the static address and the
+            // host's address the server listens on.
             return Some([address].into_iter().chain(host.address).collect());
         }
-        // Unrelated checks use `localhost` too, and may need its other address.
+        // Do not override a loopback name: unrelated checks also use `localhost`, and may need its
+        // address in the other family.
         (!address.is_loopback()).then(|| vec![address])
     }
 
-    /// All addresses of a name, the best reachable first. An address as text resolves to itself. Never empty.
+    /// Resolves a name to all its addresses, the most reachable first. An IP literal resolves to
+    /// itself. Never empty.
     ///
     /// # Errors
-    /// No name server answers, or the name has no address.
+    /// If no name server answers, or the name has no address.
     pub async fn lookup(&self, name: &str) -> Result<Vec<IpAddr>, ResolveError> {
         Ok(self.addresses(name).await?.listed)
     }
@@ -232,7 +238,7 @@ fn is_service(name: &str) -> bool {
 }
 
 impl Inner {
-    /// The system's settings, read again after a change.
+    /// Returns the system's resolver configuration, rereading its files if they have changed.
     fn system(&self) -> Arc<SystemConfig> {
         let stamps = [&self.resolv_conf, &self.hosts].map(|path| FileStamp::of(path));
         let mut system = sys::lock(&self.system);
@@ -242,7 +248,8 @@ impl Inner {
             return system.clone();
         }
         let files = [&self.resolv_conf, &self.hosts].map(std::fs::read);
-        // Without a free file descriptor the last known settings stay, and the next lookup reads the files again.
+        // If file descriptors have run out, keep the last known settings; the next lookup rereads
+        // the files.
         let is_short = |file: &io::Result<_>| file.as_ref().is_err_and(descriptors::is_shortage);
         let is_short = files.iter().any(is_short);
         if is_short && let Some(system) = &*system {
@@ -270,7 +277,7 @@ impl SystemConfig {
             return Some(addresses.to_vec());
         }
         let absolute = name.strip_suffix('.').unwrap_or(name).to_ascii_lowercase();
-        // RFC 6761, 6.3.
+        // `localhost` and its subdomains always resolve to loopback (RFC 6761, 6.3).
         if absolute == "localhost" || absolute.ends_with(".localhost") {
             return Some(vec![Ipv4Addr::LOCALHOST.into(), Ipv6Addr::LOCALHOST.into()]);
         }
@@ -353,7 +360,8 @@ async fn addresses(settings: &ResolvConf, name: &Name) -> Result<QueryAnswer, Qu
     }
 }
 
-/// Adds the answer of the second family. Waits only a moment for it where the first has addresses.
+/// Merges the answers for both address families. If the first has addresses, waits only briefly for
+/// the second.
 async fn merge(
     first: Result<QueryAnswer, QueryError>,
     second: impl Future<Output = Result<QueryAnswer, QueryError>>,

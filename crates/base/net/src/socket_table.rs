@@ -32,7 +32,7 @@ impl Socket {
         })
     }
 
-    /// Returns it with IPv4 addresses in place of those that are mapped to IPv6.
+    /// Returns the socket with IPv4-mapped IPv6 addresses converted to IPv4.
     pub(crate) fn to_canonical(self) -> Self {
         let canonical = |address: SocketAddr| (address.ip().to_canonical(), address.port()).into();
         Self {

@@ -1,9 +1,10 @@
-//! Verification of servers against trusted certificates, as OpenSSL, `curl --cacert` and kubectl do it.
+//! Verifies servers against trusted certificates, as OpenSSL, `curl --cacert` and kubectl do.
 //!
-//! rustls follows the rules for public certificates, which private ones often break although they work with all other
-//! programs on the host. So this module accepts a server whose own certificate is a trusted one, whatever its marks and
-//! its issuer, and certificates of version 1, as `openssl x509 -req` makes them. For health checks it also accepts a
-//! host in the common name. rustls verifies all others. It does not check whether an authority has expired.
+//! rustls follows the rules for public certificates, which private ones often break although they
+//! work with all other programs on the host. So this module also accepts a server whose own
+//! certificate is in the trust store, whatever its CA flag and issuer, and version 1 certificates,
+//! as `openssl x509 -req` creates them. For health checks it also matches the host against the
+//! common name. rustls verifies everything else, and does not check whether a CA has expired.
 
 use std::{
     env,
@@ -33,19 +34,20 @@ use rustls_native_certs::{CertificateResult, ErrorKind, load_certs_from_paths};
 use crate::certificate::Certificate;
 use sys::process::descriptors::is_caused_by_shortage;
 
-/// Names for which a certificate is valid.
+/// Which names in a certificate are matched against the server's name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ValidNames {
-    /// Its alternative names, as in Go programs.
+    /// Only the subject alternative names, as in Go programs.
     Alternative,
-    /// The same, or the common name of a certificate without them, as in curl.
+    /// The subject alternative names, or the common name if there are none, as in curl.
     AlternativeOrCommon,
-    /// All names, but only a trusted certificate itself is accepted, whatever its issuer and its period. This is for an
-    /// agent's own host: the certificate names the address that other hosts use, not the loopback address.
+    /// No name check, but the server must present one of the trusted certificates itself, whatever
+    /// its issuer and validity period. This is for the local agent, whose certificate names the
+    /// address that other hosts use, not the loopback address.
     Pinned,
 }
 
-/// Places of root certificates.
+/// Locations of root certificates.
 #[derive(Debug, Default)]
 struct CertPaths {
     file: Option<PathBuf>,
@@ -53,7 +55,8 @@ struct CertPaths {
 }
 
 impl CertPaths {
-    /// Those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. An empty variable counts as not set.
+    /// Reads the locations from `SSL_CERT_FILE` and `SSL_CERT_DIR`. An empty variable counts as
+    /// unset.
     fn from_variables(variable: impl Fn(&str) -> Option<OsString>) -> Self {
         let set = |name| variable(name).filter(|value| !value.is_empty());
         let directories = set("SSL_CERT_DIR").unwrap_or_default();
@@ -67,7 +70,7 @@ impl CertPaths {
     }
 
     fn of_system() -> Self {
-        // The probe does not know the file of macOS.
+        // `openssl_probe` does not know the macOS path.
         let on_macos = || cfg!(target_os = "macos").then(|| "/etc/ssl/cert.pem".into());
         Self {
             file: openssl_probe::probe().cert_file.or_else(on_macos),
@@ -88,11 +91,12 @@ impl CertPaths {
     }
 }
 
-/// The system's root certificates. As in OpenSSL, curl and Go, `SSL_CERT_FILE` replaces their file and `SSL_CERT_DIR`
-/// their directory. Blocks.
+/// Loads the system's root certificates. As in OpenSSL, curl and Go, `SSL_CERT_FILE` overrides the
+/// default file and `SSL_CERT_DIR` the default directory. Blocks.
 ///
 /// # Errors
-/// When there are none, also in the places that the variables name, or they cannot be read for lack of file descriptors.
+/// If there are none, the locations that the variables name have none, or file descriptors have run
+/// out.
 pub fn system() -> io::Result<Vec<CertificateDer<'static>>> {
     let named = CertPaths::from_variables(|name| env::var_os(name));
     load(&named, CertPaths::of_system())
@@ -111,14 +115,15 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
         }
         default.load_into(&mut loaded);
     }
-    // Without a free file descriptor some certificates would be missing until the end of this process.
+    // Fail if file descriptors ran out, or some certificates would be missing for the life of this
+    // process.
     let is_short = |error: &rustls_native_certs::Error| is_caused_by_shortage(error);
     if let Some(at) = loaded.errors.iter().position(is_short) {
         return Err(io::Error::other(loaded.errors.swap_remove(at)));
     }
     if loaded.certs.is_empty() {
         let why = loaded.errors.first().map(|error| match &error.kind {
-            // The parser quotes the file, which may be one with a key.
+            // Omit the parser's message: it quotes the file, which may contain a private key.
             ErrorKind::Pem(_) => format!(": {}", error.context),
             _ => format!(": {error}"),
         });
@@ -129,7 +134,7 @@ fn load(named: &CertPaths, mut default: CertPaths) -> io::Result<Vec<Certificate
             format!("this system has no root certificates{why}; set SSL_CERT_FILE")
         }));
     }
-    // Directories contain links and the file itself.
+    // Remove duplicates: the directories contain symlinks, and the bundle file itself.
     loaded.certs.sort_unstable_by(|a, b| a.cmp(b));
     loaded.certs.dedup();
     Ok(loaded.certs)
@@ -155,7 +160,8 @@ pub fn client_config(
 #[derive(Debug)]
 struct TrustedCertVerifier {
     certificates: Vec<CertificateDer<'static>>,
-    /// For certificates that the authorities among them have issued; `None` without authorities.
+    /// Verifier for certificates issued by the trusted CAs; `None` if no trusted certificate is a
+    /// CA.
     web: Option<Arc<WebPkiServerVerifier>>,
     algorithms: WebPkiSupportedAlgorithms,
     names: ValidNames,
@@ -167,7 +173,8 @@ impl TrustedCertVerifier {
             .iter()
             .map(|der| Certificate::parse(der))
             .collect();
-        // The owner of a server's key must not become trusted as any other server. rustls decides about unusual forms.
+        // Only CAs become roots, so that a trusted server's key cannot impersonate other servers.
+        // Certificates that fail to parse are left to rustls.
         let authorities = certificates.iter().zip(&parsed);
         let authorities =
             authorities.filter(|(_, parsed)| parsed.as_ref().is_none_or(Certificate::is_authority));
@@ -188,7 +195,8 @@ impl TrustedCertVerifier {
         })
     }
 
-    /// Whether the certificate is trusted without rustls: it is a loaded one, or of version 1 and issued by one.
+    /// Whether the certificate is trusted without asking rustls: it is in the trust store, or is a
+    /// version 1 certificate issued by a trusted CA.
     fn is_trusted(
         &self,
         der: &CertificateDer<'_>,
@@ -206,7 +214,7 @@ impl TrustedCertVerifier {
                 && trusted.any(|der| Certificate::parse(der).as_ref().is_some_and(is_issuer))
     }
 
-    /// Whether an authority above the server's certificate may issue for some names only. rustls does not apply this to
+    /// Whether a CA in the server's chain has name constraints. rustls does not apply those to
     /// common names.
     fn has_name_constraints(
         &self,
@@ -215,7 +223,8 @@ impl TrustedCertVerifier {
     ) -> bool {
         let sent = iter::once(end_entity).chain(intermediates);
         let sent: Option<Vec<_>> = sent.map(|der| Certificate::parse(der)).collect();
-        // One that cannot be parsed may be issued by such an authority.
+        // A certificate that cannot be parsed may come from a constrained CA, so assume that it
+        // does.
         let Some(sent) = sent else { return true };
         let is_above = |issuer: &Certificate| {
             issuer.has_name_constraints()
@@ -237,7 +246,7 @@ impl ServerCertVerifier for TrustedCertVerifier {
         now: UnixTime,
     ) -> Result<ServerCertVerified, Error> {
         if self.names == ValidNames::Pinned {
-            // The handshake proves that the server has the key of the certificate, as always.
+            // The handshake still proves that the server has the certificate's private key.
             return match self.certificates.contains(end_entity) {
                 true => Ok(ServerCertVerified::assertion()),
                 false => Err(CertificateError::ApplicationVerificationFailure.into()),

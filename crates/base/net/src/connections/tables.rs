@@ -1,4 +1,4 @@
-//! The tables `/proc/PID/net/tcp` and `tcp6`, which list the sockets in the network of a process.
+//! Reads `/proc/PID/net/tcp` and `tcp6`, which list the sockets in a process's network namespace.
 
 use std::{
     collections::{BTreeSet, HashMap, HashSet},
@@ -14,29 +14,30 @@ use crate::{
     socket_table::{CLOSE_WAIT, ESTABLISHED, FIN_WAIT_1, LISTEN, SYN_RECEIVED, Socket},
 };
 
-/// Programs of engines that hold a published port, whose connections bypass them.
+/// Container engine processes that hold a published port open, although connections bypass them.
 const PORT_HOLDERS: [&str; 3] = ["docker-proxy", "dockerd", "conmon"];
-/// Length of the ID of a container, and of its beginning in a record.
+/// Lengths of a full container ID, and of the short ID used in catalog records.
 const CONTAINER_ID_CHARS: usize = 64;
 const SHORT_ID_CHARS: usize = 12;
 
-/// The sockets that stand for the connections of a port.
+/// Selects the sockets that represent the connections to one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Filter {
-    /// Those of this host that lead to the address.
+    /// Sockets of this host that are connected to the address.
     Outgoing(SocketAddr),
-    /// Those that a program of this host has accepted at the address.
+    /// Sockets that a process on this host accepted at the address.
     Accepted(SocketAddr),
-    /// Those that the container of this process has accepted from outside. A record lacks the port inside the container.
+    /// Sockets that the container of this PID accepted from outside, on any port: the catalog
+    /// record lacks the port inside the container.
     Container(u32),
 }
 
-/// What the visible processes have.
+/// Result of scanning all visible processes.
 #[derive(Default)]
 struct Survey {
-    /// A process of each container with a network of its own, by the beginning of the container's ID.
+    /// One PID for each container with its own network namespace, keyed by short container ID.
     containers: HashMap<String, u32>,
-    /// Sockets of this host at which a program accepts connections.
+    /// Addresses on which a process listens in this host's network namespace.
     listeners: Vec<SocketAddr>,
 }
 
@@ -78,7 +79,7 @@ fn survey() -> Survey {
             let first = survey.containers.entry(id).or_insert(process);
             *first = older(*first, process);
         }
-        // A service with a network of its own may have got its socket from systemd.
+        // Check processes in other namespaces too: systemd may have passed them a host socket.
         if !PORT_HOLDERS.contains(&&*process_name(process)) {
             let owned = socket_inodes(process).filter_map(|inode| listening.remove(&inode));
             survey.listeners.extend(owned);
@@ -87,7 +88,8 @@ fn survey() -> Survey {
     survey
 }
 
-/// The first process of a container outlives the others. It need not have the lowest number, since numbers wrap around.
+/// Returns the PID that started first, as a container's first process outlives the others. That
+/// need not be the lower number, since PIDs wrap around.
 fn older(one: u32, other: u32) -> u32 {
     /// The position of `starttime` among the fields after the program's name.
     const START_TIME: usize = 19;
@@ -106,13 +108,15 @@ fn older(one: u32, other: u32) -> u32 {
     })
 }
 
-/// Identifies the network of a process. Unlike the link `ns/net`, this needs no privilege.
+/// Identifies a process's network namespace. Unlike reading the link `ns/net`, this needs no
+/// privilege.
 fn network(process: &str) -> Option<u64> {
     Some(fs::metadata(format!("/proc/{process}/net/tcp")).ok()?.ino())
 }
 
-/// Returns the local and the remote port of each TCP connection of a process; none if it is in another network. For a process
-/// whose descriptors are hidden, as with file capabilities, they are all those of the network.
+/// Returns the local and remote port of each TCP connection of a process; empty if it is in another
+/// network namespace. If its descriptors are hidden, as with file capabilities, returns all
+/// connections in the namespace.
 pub fn of_process(process: u32) -> Vec<(u16, u16)> {
     let other = network(&process.to_string());
     if other.is_none() || other != network("self") {
@@ -127,7 +131,7 @@ pub fn of_process(process: u32) -> Vec<(u16, u16)> {
     sockets.iter().map(ports).collect()
 }
 
-/// Returns the beginning of the container's ID in the control group of a process.
+/// Returns the short container ID from a process's cgroup path.
 fn container_of(process: u32) -> Option<String> {
     let groups = fs::read_to_string(format!("/proc/{process}/cgroup")).ok()?;
     let mut numbers = groups.rsplit(|char: char| !char.is_ascii_hexdigit());
@@ -174,7 +178,7 @@ impl Filter {
     }
 }
 
-/// Reads the TCP sockets in the network of a process; `None` if it has ended.
+/// Reads the TCP sockets in a process's network namespace; `None` if the process has exited.
 fn read(process: &str) -> Option<Vec<Socket>> {
     let mut tables = fs::read_to_string(format!("/proc/{process}/net/tcp")).ok()?;
     // A kernel without IPv6 has no second table.
@@ -182,7 +186,8 @@ fn read(process: &str) -> Option<Vec<Socket>> {
     Some(distinct_sockets(&tables))
 }
 
-/// The kernel writes a table in pieces, and repeats lines if sockets are opened between two of them.
+/// Parses socket tables and drops duplicates. The kernel emits a table in chunks, and repeats lines
+/// if sockets are opened between two chunks.
 fn distinct_sockets(tables: &str) -> Vec<Socket> {
     let mut seen = BTreeSet::new();
     let sockets = tables

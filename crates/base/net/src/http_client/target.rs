@@ -26,7 +26,7 @@ const NOT_IN_PATHS: &AsciiSet = &CONTROLS
     .add(b'|')
     .add(b'}');
 
-/// Maximum length of a port.
+/// Maximum number of digits in a port.
 const PORT_DIGITS_MAX: usize = 5;
 
 /// A parsed URL.
@@ -114,7 +114,7 @@ impl HttpUrl {
         })
     }
 
-    /// Whether requests to both URLs reach one server in one way.
+    /// Whether both URLs have the same origin: scheme, host and port.
     pub(super) fn is_same_server(&self, other: &Self) -> bool {
         let (this, that) = (&self.address, &other.address);
         self.scheme == other.scheme
@@ -156,7 +156,7 @@ pub fn without_credentials(url: &str) -> String {
     let scheme = if is_scheme { scheme } else { "" };
     let rest = &url[scheme.len()..];
     let Some((hidden, host)) = rest.rsplit_once('@') else {
-        // If the `@` is missing, the password is in the place of the port.
+        // If the user forgot the `@`, the password appears where the port should be.
         let authority = rest.split(['/', '?', '#']).next().unwrap_or_default();
         return match authority.split_once(':') {
             Some((user, port))
@@ -180,7 +180,8 @@ pub fn without_credentials(url: &str) -> String {
     format!("{scheme}{visible}…@{host}")
 }
 
-/// The reason why a URL is invalid, for messages. It may quote a part of the URL, and thus of a password.
+/// Returns `reason` for an error message, or a generic text if the URL may contain a password,
+/// which `reason` could quote.
 pub fn shown_reason(url: &str, reason: String) -> String {
     if url.contains('@') || without_credentials(url) != url {
         return "its host or port is invalid, or its password has characters that are not \

@@ -13,7 +13,7 @@ use tokio::{
 
 use super::*;
 
-/// Far more than any response here takes; only a failing test reaches it.
+/// Generous timeout that only a failing test reaches.
 const AMPLE: Duration = Duration::from_secs(30);
 
 async fn listen() -> (TcpListener, SocketAddr) {

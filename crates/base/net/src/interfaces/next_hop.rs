@@ -1,13 +1,13 @@
-//! The way of packets to an address, as the routing tables of this host choose it.
+//! Looks up the next hop to an address in this host's routing tables.
 
 use std::{io, net::SocketAddr};
 
 use crate::interface::NextHop;
 
-/// Returns the way to `destination`, whose port is irrelevant. Needs no privilege.
+/// Returns the next hop to `destination`, ignoring its port. Needs no privilege.
 ///
 /// # Errors
-/// When the kernel cannot be asked.
+/// If the netlink request fails.
 #[cfg(target_os = "linux")]
 pub fn way_to(destination: SocketAddr) -> io::Result<NextHop> {
     crate::linux::rtnetlink::way_to(destination).map_err(io::Error::other)

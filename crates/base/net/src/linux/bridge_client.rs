@@ -1,7 +1,8 @@
-//! Connection test from the place of a container: a client on the bridge of a container engine.
+//! Tests connectivity as a container sees it, with a temporary client on a Docker bridge.
 //!
-//! The client is a thread with a network namespace of its own. A veth pair joins it to the bridge, as engines do it. The
-//! kernel removes the namespace and the pair when the thread ends, also if the process is killed.
+//! The client is a thread in its own network namespace, attached to the bridge by a veth pair as a
+//! container would be. The kernel removes the namespace and the pair when the thread exits, even if
+//! the process is killed.
 
 use std::{
     io,
@@ -101,8 +102,8 @@ impl BridgeClient {
         change(NEW_ROUTE, create, &route)
     }
 
-    /// A pair with one end on the bridge and the other in the namespace of this thread. The latter cannot be up before
-    /// the pair is complete.
+    /// Builds the request for a veth pair with one end on the bridge and the other in this thread's
+    /// namespace. The latter end cannot be brought up until the pair exists.
     fn veth_pair(self) -> Vec<u8> {
         let mut peer = link_header(0, 0);
         let thread = gettid().as_raw_pid().to_ne_bytes();

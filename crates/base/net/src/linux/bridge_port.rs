@@ -1,4 +1,5 @@
-//! The port of a bridge behind which an address is, by the kernel's tables of neighbours and of bridges.
+//! Finds the bridge port that leads to an IP address, from the kernel's neighbour table and the
+//! bridge's forwarding database.
 
 use std::{net::IpAddr, os::unix::net::UnixDatagram};
 
@@ -39,7 +40,8 @@ pub fn bridge_port(ip: IpAddr) -> Option<BridgePort> {
     port_at(index, bridge, UnixDatagram::unbound().ok()?)
 }
 
-/// Returns the first result of `select` for the entries of a family, with their interfaces.
+/// Dumps the neighbour entries of `family`, and returns the first result of `select`, which gets
+/// each entry's interface index and attributes.
 fn find<T>(family: u8, select: impl Fn(u32, AttributeReader<'_>) -> Option<T>) -> Option<T> {
     let read = |entry: &[u8]| {
         let (header, attributes) = entry.split_first_chunk::<HEADER_BYTES>()?;

@@ -1,9 +1,11 @@
-//! Messages between the lock container of a job and the agent of its host: one request and one reply on each connection.
+//! Protocol between a job's lock container and the agent on its host: one request and one reply per
+//! connection.
 //!
-//! The socket is beside that of the [stand-ins](super::stand_in), and of the same kind. The image of the container outlives
-//! upgrades of the agent, so every later agent has to accept these messages.
+//! The socket is in the same directory, and of the same type, as that of the
+//! [stand-ins](super::stand_in). The container's image outlives upgrades of the agent, so every
+//! later agent has to accept these messages.
 //!
-//! A stand-in that has got its stop signal asks in the same way whether it may end.
+//! A stand-in that has received its stop signal uses the same protocol to ask whether it may exit.
 
 use std::{fmt, io, path::Path, time::Duration};
 
@@ -24,18 +26,19 @@ const MESSAGE_BYTES_MAX: usize = 32 << 10;
 pub struct Request {
     /// A name such as `shop/migrate`.
     pub job: String,
-    /// The services that it depends on.
+    /// The services that the job depends on.
     pub dependencies: Vec<String>,
 }
 
-/// The message of a container.
+/// A request from a lock container or stand-in to the agent.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Question {
     Lock(Request),
-    /// Whether a stand-in may end, this long after its stop signal. An agent of 0.5.0 hangs up.
+    /// A stand-in asks whether it may exit. A 0.5.0 agent closes the connection instead of
+    /// replying.
     End {
         service: String,
-        /// Only an agent of 0.6.0 uses this.
+        /// Time since the stand-in's stop signal. Only 0.6.0 agents use it.
         waited: Duration,
     },
 }
@@ -43,11 +46,11 @@ pub enum Question {
 /// Reply of the agent, with a text for the user.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Reply {
-    /// The job may start, or the stand-in end.
+    /// The job may start, or the stand-in may exit.
     Granted(String),
-    /// Another host has the lock, or a caller needs the stand-in.
+    /// Another host holds the lock, or a client still needs the stand-in.
     Held(String),
-    /// The agent cannot tell whether another host has it.
+    /// The agent cannot tell whether another host holds the lock.
     Failed(String),
 }
 

@@ -1,7 +1,7 @@
 //! Messages of netlink(7), the kernel's protocol for interfaces, sockets and nf_tables.
 //!
-//! The kernel processes a request before the call that sends it returns. All answers are then available, so nothing
-//! here waits. Numbers in message headers are in host byte order.
+//! The kernel processes a request before the call that sends it returns. All responses are then
+//! available, so nothing here waits. Numbers in message headers are in host byte order.
 
 pub mod attributes;
 
@@ -38,10 +38,10 @@ pub enum NetlinkError {
     Refused(io::Error),
 }
 
-/// Opens a socket to the kernel.
+/// Opens a non-blocking netlink socket to the kernel.
 ///
 /// # Errors
-/// When the system refuses.
+/// If the socket cannot be created or connected.
 pub fn connect(protocol: isize) -> io::Result<Socket> {
     let mut socket = Socket::new(protocol)?;
     socket.bind_auto()?;
@@ -50,10 +50,10 @@ pub fn connect(protocol: isize) -> io::Result<Socket> {
     Ok(socket)
 }
 
-/// Sends one request over a new socket, and passes the content of each answer to `take`.
+/// Sends one request over a new socket, and passes the payload of each response to `take`.
 ///
 /// # Errors
-/// When the kernel cannot be asked, or refuses.
+/// If socket I/O fails, or the kernel rejects the request.
 pub fn exchange(
     protocol: isize,
     (kind, flags): (u16, u16),
@@ -63,7 +63,8 @@ pub fn exchange(
     exchange_over(&connect(protocol)?, (kind, flags), content, take)
 }
 
-/// The same over an existing socket, which stays in the network namespace in which it was opened.
+/// Like [`exchange`], but over an existing socket, which stays in the network namespace in which it
+/// was opened.
 ///
 /// # Errors
 /// As [`exchange`].
@@ -121,10 +122,10 @@ pub struct Message<'a> {
 }
 
 impl Message<'_> {
-    /// Result of a request, from a message of the kind [`ERROR`].
+    /// Returns the request's result from an [`ERROR`] message, where code 0 is an acknowledgement.
     ///
     /// # Errors
-    /// The kernel's refusal.
+    /// The error code that the kernel returned.
     pub fn result(&self) -> io::Result<()> {
         match self.content.first_chunk().copied().map(i32::from_ne_bytes) {
             Some(0) => Ok(()),

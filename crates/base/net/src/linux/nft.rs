@@ -1,13 +1,12 @@
-//! Tables of nf_tables over netlink. Sources: `linux/netfilter/nf_tables.h` and `nfnetlink.h`, and the output of
-//! `nft --debug=netlink`.
+//! Manages nf_tables tables over netlink. Sources: `linux/netfilter/nf_tables.h` and `nfnetlink.h`,
+//! and the output of `nft --debug=netlink`.
 //!
-//! `batch`, `expressions` and `table` encode messages, `socket` exchanges them with the kernel. `kept_table` keeps a small
-//! table as its owner wants it, `changes` reports the changes of other programs, and `chains` lists their chains.
-//! `conntrack` reads and deletes the translations that the kernel remembers.
+//! `batch`, `expressions` and `table` encode messages, and `socket` exchanges them with the kernel.
+//! `kept_table` keeps a small table in its desired state, and rebuilds it if another program
+//! changes it. `changes` reports changes by other programs, and `chains` lists their chains.
+//! `conntrack` reads and deletes connection tracking entries.
 //!
 //! Numbers in attributes are in network byte order, those in message headers in host byte order.
-//!
-//! A kept table is made anew after a change by another program.
 
 pub mod batch;
 pub mod chains;

@@ -1,4 +1,5 @@
-//! The lock by which commands for one project run one at a time on this host. A lock is a socket that carries no data, and so ends with its process.
+//! Per-project lock that serialises commands on this host. The lock is an abstract Unix socket that
+//! carries no data, so it is released when its process exits.
 
 use std::{
     io,
@@ -9,12 +10,12 @@ use std::{
     time::Duration,
 };
 
-/// Pause between two attempts.
+/// Delay between attempts to take the lock.
 pub const INTERVAL: Duration = Duration::from_millis(500);
-/// Characters of a project's name that fit into the name of a socket.
+/// Maximum number of characters of the project name that fit into the socket name.
 const NAME_CHARS: usize = 80;
 
-/// Another process has the lock.
+/// Error: another process holds the lock.
 #[derive(Debug)]
 pub struct Taken;
 
@@ -22,7 +23,8 @@ pub fn name(command: &str, project: &str) -> String {
     format!("sidecar-{command}-{project:.NAME_CHARS$}")
 }
 
-/// Returns `None` where such sockets are forbidden, which must not prevent a release.
+/// Takes the lock, which is held until the socket is dropped. Returns `Ok(None)` if abstract
+/// sockets are forbidden, which must not block a deploy.
 pub fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
     match SocketAddr::from_abstract_name(name).and_then(|address| UnixDatagram::bind_addr(&address))
     {
@@ -31,12 +33,13 @@ pub fn try_take(name: &str) -> Result<Option<UnixDatagram>, Taken> {
     }
 }
 
-/// Shows the agent that a deploy is changing the project's containers, until the result is dropped.
+/// Signals to the agent that a deploy is changing the project's containers, until the returned
+/// socket is dropped.
 pub fn mark_rollout(project: &str) -> Option<UnixDatagram> {
     try_take(&name("rollout", project)).ok()?
 }
 
-/// See [`mark_rollout`].
+/// Whether a deploy is changing the project's containers; see [`mark_rollout`].
 pub fn has_rollout(project: &str) -> bool {
     let address = SocketAddr::from_abstract_name(name("rollout", project));
     address

@@ -15,7 +15,8 @@ use std::{
 use super::rtnetlink;
 
 const NAME: &str = "sidecar-dns";
-/// The index names the file, which must exist before the interface. The kernel counts up from 1.
+/// Fixed interface index. The settings file is named after it, and must exist before the interface
+/// does. The kernel assigns indexes from 1 up, so this one is free.
 const INDEX: u32 = 168_168_168;
 const RUNTIME_DIRECTORY: &str = "/run/systemd/resolve";
 
@@ -43,7 +44,7 @@ pub fn register(zone: &str, server: SocketAddr) -> io::Result<()> {
     if fs::read_to_string(&file).ok().as_ref() != Some(&settings) {
         unregister();
         fs::create_dir_all(directory())?;
-        // resolved stores the settings of other interfaces there.
+        // resolved must own the directory, as it stores the settings of other interfaces there.
         let owner = fs::metadata(RUNTIME_DIRECTORY)?;
         chown(directory(), Some(owner.uid()), Some(owner.gid()))?;
         fs::write(&file, settings)?;
@@ -57,7 +58,8 @@ pub fn unregister() {
     if rtnetlink::delete_link(INDEX).is_err() {
         return;
     }
-    // A running resolved removes the file in a moment. It must not take a new file for this one.
+    // A running resolved deletes the file shortly. Wait for that, so that it does not delete a
+    // newly written file instead.
     let file = directory().join(INDEX.to_string());
     for _ in (0..20).take_while(|_| file.exists()) {
         std::thread::sleep(std::time::Duration::from_millis(10));

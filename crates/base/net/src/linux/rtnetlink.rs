@@ -17,7 +17,7 @@ use crate::interface::{Interface, LOOPBACK, NextHop};
 
 /// A number that no interface has: the kernel counts up from 1.
 const NO_INTERFACE: u32 = i32::MAX as u32;
-/// `RTM_NEWLINK` and the two after it.
+/// `RTM_NEWLINK`, `RTM_DELLINK` and `RTM_GETLINK`.
 pub(super) const NEW_LINK: u16 = 16;
 const DELETE_LINK: u16 = 17;
 const GET_LINK: u16 = 18;
@@ -31,7 +31,7 @@ const LINK_NAME: u16 = 3;
 pub(super) const LINK_MASTER: u16 = 10;
 pub(super) const LINK_INFO: u16 = 18;
 pub(super) const LINK_INFO_KIND: u16 = 1;
-/// `RTM_NEWADDR` and the two after it.
+/// `RTM_NEWADDR`, `RTM_DELADDR` and `RTM_GETADDR`.
 pub(super) const NEW_ADDRESS: u16 = 20;
 const DELETE_ADDRESS: u16 = 21;
 const GET_ADDRESS: u16 = 22;
@@ -59,11 +59,11 @@ const ROUTE_SOURCE: u16 = 7;
 pub(super) const UNICAST: u8 = 1;
 const LOCAL: u8 = 2;
 
-/// All interfaces in the kernel's order (by index), up or down, with their addresses: IPv4 first, each
-/// family in the order of its list. Addresses of IPv6 that other hosts cannot rely on are left out.
+/// Lists all interfaces by index, up or down, with their addresses: IPv4 first, each family in the
+/// kernel's order. Unstable IPv6 addresses, which other hosts cannot rely on, are left out.
 ///
 /// # Errors
-/// When the kernel cannot be asked.
+/// If the netlink request fails.
 pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
     let mut interfaces = BTreeMap::new();
     let every = [0; LINK_HEADER_BYTES];
@@ -82,10 +82,10 @@ pub fn interfaces() -> Result<Vec<Interface>, NetlinkError> {
     Ok(interfaces.into_values().collect())
 }
 
-/// All addresses of all interfaces, up or down.
+/// Lists the addresses of all interfaces, up or down.
 ///
 /// # Errors
-/// When the kernel cannot be asked.
+/// If the netlink request fails.
 pub fn addresses() -> Result<Vec<IpAddr>, NetlinkError> {
     Ok(all_addresses()?.iter().map(|address| address.ip).collect())
 }
@@ -115,7 +115,7 @@ fn route_to<T>(
     request.resize(ROUTE_HEADER_BYTES, 0);
     let mut attributes = AttributeWriter::new(&mut request);
     attributes.bytes(ROUTE_DESTINATION, &ip_bytes(ip));
-    // Every interface has a route to link-local addresses.
+    // Every interface has a link-local route, so a scoped address must name its interface.
     if let SocketAddr::V6(scoped) = destination
         && scoped.scope_id() != 0
     {
@@ -179,7 +179,7 @@ fn all_addresses() -> Result<Vec<InterfaceAddress>, NetlinkError> {
 fn read_address(message: &[u8]) -> Option<InterfaceAddress> {
     let (header, attributes) = message.split_first_chunk::<ADDRESS_HEADER_BYTES>()?;
     let attributes = AttributeReader::new(attributes);
-    // On a point-to-point link the first is this host's address and the second the peer's.
+    // On a point-to-point link, `IFA_LOCAL` is this host's address and `IFA_ADDRESS` is the peer's.
     let ip = attributes.value(ADDRESS_LOCAL);
     let ip = read_ip(ip.or_else(|| attributes.value(ADDRESS))?)?;
     Some(InterfaceAddress {
@@ -228,7 +228,7 @@ pub fn add_to_loopback(address: IpAddr) -> Result<(), NetlinkError> {
     add_address(address, LOOPBACK)
 }
 
-/// Creates an interface with this address that leads nowhere, unless it exists.
+/// Creates a dummy interface with this address, unless it exists.
 pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), NetlinkError> {
     let add = |kind| {
         let mut message = link_header(index, FLAG_UP);
@@ -237,7 +237,7 @@ pub(crate) fn add_dummy(name: &str, index: u32, address: IpAddr) -> Result<(), N
         attributes.nested(LINK_INFO, |info| info.text(LINK_INFO_KIND, kind));
         create(NEW_LINK, &message)
     };
-    // Small kernels lack the first kind.
+    // Minimal kernels lack the dummy driver, so fall back to an empty bridge.
     add("dummy").or_else(|_| add("bridge"))?;
     add_address(address, index)
 }
@@ -247,7 +247,7 @@ pub(crate) fn delete_link(index: u32) -> Result<(), NetlinkError> {
     change(DELETE_LINK, 0, &link_header(index, 0))
 }
 
-/// Sends a request that changes something, and waits for the kernel's verdict.
+/// Sends a modifying request, and waits for the kernel's acknowledgement.
 pub(super) fn change(kind: u16, flags: u16, message: &[u8]) -> Result<(), NetlinkError> {
     exchange(NETLINK_ROUTE, (kind, ACK | flags), message, |_| {})
 }
@@ -274,11 +274,11 @@ fn create(kind: u16, message: &[u8]) -> Result<(), NetlinkError> {
     }
 }
 
-/// Whether this process may change addresses. Requests the removal of an address from an interface that does not
-/// exist, so nothing can change. The kernel checks privileges first.
+/// Whether this process may change addresses. Requests the removal of an address from an interface
+/// that does not exist, so nothing can change. The kernel checks privileges first.
 ///
 /// # Errors
-/// The kernel's refusal.
+/// If the kernel denies the request.
 pub fn may_change_addresses() -> Result<(), NetlinkError> {
     use io::ErrorKind::{PermissionDenied, Unsupported};
     let message = address_header(IpAddr::from([127, 0, 0, 1]), 0, NO_INTERFACE);

@@ -1,10 +1,10 @@
-//! Requests of sock_diag(7), and the search for endpoints on this host where a process accepts connections.
+//! sock_diag(7) requests, and detection of the local endpoints where a process accepts connections.
 //!
-//! An endpoint on this host without an accepting process is usually a port that Docker publishes by NAT
-//! alone (`userland-proxy: false`). Newer engines listen there nevertheless, to reserve the port, but
-//! accept nothing. Containers of the same network do not reach such an endpoint, but the built-in proxy does. Where
-//! processes are not visible, as in a container without `--pid host`, no endpoint counts as accepting:
-//! this is slower, but correct.
+//! A local endpoint without an accepting process is usually a port that Docker publishes by NAT
+//! alone (`userland-proxy: false`). Newer Docker daemons still listen there to reserve the port,
+//! but accept nothing. Containers on the same network cannot reach such an endpoint, but the
+//! built-in proxy can. Where processes are not visible, as in a container without `--pid host`, no
+//! endpoint counts as accepting: this is slower, but correct.
 
 use std::{
     cell::RefCell,
@@ -27,21 +27,23 @@ use tracing::debug;
 
 const SOCK_DIAG_BY_FAMILY: u16 = 20;
 const SOCK_DESTROY: u16 = 21;
-/// Protocol number, requested extensions as bits, and states of sockets as bits.
+/// Socket filter of a request: protocol number, bitmask of extensions, and bitmask of socket
+/// states.
 pub type Selection = (u8, u8, u32);
 /// Sockets that accept connections or datagrams from anyone.
 const TCP_LISTEN: Selection = (6, 0, 1 << 10);
 const UDP_UNCONNECTED: Selection = (17, 0, 1 << 7);
-/// Connections that are established, or whose request a listener has answered.
+/// TCP sockets in the ESTABLISHED or SYN_RECV state.
 const TCP_ARRIVED: Selection = (6, 0, (1 << 1) | (1 << 3));
 /// `struct inet_diag_sockid`: two ports, two addresses, interface and cookie.
 pub type Identity = [u8; 48];
-/// Its members for the addresses of the socket and its peer, for the interface and for the cookie.
+/// Offsets in `inet_diag_sockid`: source address, destination address, interface and cookie.
 const SOURCE: usize = 4;
 const DESTINATION: usize = 20;
 const INTERFACE: usize = 36;
 const COOKIE: usize = 40;
-/// `struct inet_diag_msg`, and its members for the identity and the inode. Attributes follow it.
+/// Size of `struct inet_diag_msg`, and the offsets of its socket ID and inode. Attributes follow
+/// the struct.
 const MESSAGE_BYTES: usize = 72;
 const IDENTITY: usize = 4;
 const INODE: usize = 68;
@@ -52,7 +54,7 @@ const DESCRIPTION_BYTES_MAX: usize = 1024;
 /// Maximum number of sockets with one address: one for each thread group of HAProxy.
 const LISTENERS_MAX: usize = 64;
 
-/// Docker daemon. It listens on published ports only to reserve them.
+/// Process name of the Docker daemon, which listens on published ports only to reserve them.
 const DOCKERD: &str = "dockerd";
 
 /// Returns those of the host's `addresses` where no process is seen to accept connections.
@@ -90,12 +92,12 @@ fn accepted(mut wanted: BTreeSet<u64>) -> BTreeSet<u64> {
     owned
 }
 
-/// Closes the sockets of any process that listen at exactly this address, so that another process can listen there. The
-/// owner's descriptors stay, without a use.
+/// Closes all sockets that listen at exactly this address, whichever process owns them, so that
+/// another process can bind it. The owner's descriptors stay open but unusable.
 pub fn close_listener(address: SocketAddr) {
     for _ in 0..LISTENERS_MAX {
         if let Err(error) = destroy_listener(address) {
-            // The usual end: no socket is left.
+            // The normal way out of the loop: no listener is left.
             return debug!(%address, %error, "closed the listeners of a port");
         }
     }
@@ -126,7 +128,8 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
         bytes.extend(request(family, (number, 0, u32::MAX), &identity));
     });
     SOCKET.with_borrow_mut(|kept| {
-        // After a failure the socket is closed, so that no later request gets this answer.
+        // The socket is cached again only on success, so that a later request cannot read a stale
+        // response.
         let socket = kept.take().or_else(|| connect(NETLINK_SOCK_DIAG).ok())?;
         socket.send(&message, 0).ok()?;
         message.clear();
@@ -135,7 +138,8 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
         Some(())
     })?;
     let response = Messages(&message).find(|response| response.kind == SOCK_DIAG_BY_FAMILY)?;
-    // Without the connection, the kernel describes a listener at the client's port. The second byte is the state.
+    // If the connection is gone, the kernel returns a listener on the client's port instead; ignore
+    // that. The second byte is the socket state.
     if 1_u32.checked_shl((*response.content.get(1)?).into()) == Some(TCP_LISTEN.2) {
         return None;
     }
@@ -143,7 +147,7 @@ pub fn control_group_of(protocol: Protocol, from: SocketAddr, to: SocketAddr) ->
     Some(u64::from_ne_bytes(id.try_into().ok()?))
 }
 
-/// Returns the family of a socket, and its identity with any cookie.
+/// Returns the address family and the `inet_diag_sockid` of a socket, with a wildcard cookie.
 fn identify(source: SocketAddr, destination: SocketAddr) -> (u8, Identity) {
     let mut identity: Identity = [0; 48];
     identity[..2].copy_from_slice(&source.port().to_be_bytes());

@@ -1,10 +1,11 @@
-//! Messages between a stand-in and the proxy of its host: packets of words on a Unix socket.
+//! Protocol between a stand-in and the proxy on its host: packets of space-separated text on a Unix
+//! socket.
 //!
-//! The stand-in says hello. The proxy then asks for one port at a time, and reports the state of the service. Either side
-//! ends with the end of its direction.
+//! The stand-in sends a hello. The proxy then requests one port at a time, and reports the state of
+//! the service. Either side ends the session by shutting down its write half.
 //!
-//! A stand-in outlives upgrades of the agent, so every later proxy has to accept version 1, of which
-//! `tests/vectors/stand_in` has a recording. Both sides skip messages that they do not know.
+//! A stand-in outlives upgrades of the agent, so every later proxy has to accept version 1, which
+//! is recorded in `tests/vectors/stand_in`. Both sides skip unknown messages.
 
 use std::{
     fmt, io,
@@ -21,23 +22,25 @@ use tokio::{
 
 use super::unix_socket::{receive_descriptors, send_descriptors};
 
-/// Version of the messages.
+/// Protocol version.
 pub const VERSION: u32 = 1;
 /// Name of the proxy's socket in the directory that stand-ins mount. The directory outlasts the sockets.
 pub const SOCKET_NAME: &str = "proxy.sock";
 /// Maximum number of ports of a stand-in, including those of earlier instances.
 pub const PORTS_MAX: usize = 256;
-/// Reason in [`Message::Refused`] for a port that `sidecar connect` does not ask for. It is no fault.
+/// Reason in [`Message::Refused`] for a port that `sidecar connect` was not asked to open. This is
+/// not an error.
 pub const UNWANTED: &str = "it is not asked for";
-/// Word of a hello, which earlier proxies skip like an unknown port.
+/// Capability token in a hello. Older proxies skip it as they would an invalid port.
 const CAN_CLOSE: &str = "can-close";
-/// Beginning of a word with a partner, in a hello and in the command line of a stand-in.
+/// Prefix of a token that names a partner (a service that shares a host name), in a hello and on a
+/// stand-in's command line.
 pub const PARTNER: &str = "partner=";
 /// Maximum number of partners of a stand-in.
 pub const PARTNERS_MAX: usize = 8;
 /// Maximum length of a message: a hello with the longest name and all ports. Partners come last, and may be cut off.
 const MESSAGE_BYTES_MAX: usize = 4096;
-/// All stand-ins of a host connect at once when a proxy starts.
+/// Listen backlog. It is large because all stand-ins of a host connect at once when a proxy starts.
 const BACKLOG: i32 = 1024;
 
 /// One packet.
@@ -48,10 +51,10 @@ pub enum Message {
         version: u32,
         service: String,
         ports: Vec<(Protocol, u16)>,
-        /// Whether it knows [`Self::Close`], and keeps its side open after the proxy has ended its own. A stand-in of 0.4.0
-        /// does neither.
+        /// Whether the stand-in understands [`Self::Close`], and keeps its side open after the
+        /// proxy has shut down its own. A 0.4.0 stand-in does neither.
         can_close: bool,
-        /// Other services with one of the host names of this one.
+        /// Other services that share a host name with this one.
         partners: Vec<String>,
     },
     /// Request of the proxy for the socket of a port.
@@ -64,7 +67,8 @@ pub enum Message {
     Refused(String),
     /// The service has a healthy instance, and the proxy serves all its open ports.
     Routed,
-    /// The service has had none for some time, and its clients no longer wait.
+    /// The service has had no healthy instance for some time, so its clients no longer wait for
+    /// one.
     Down,
 }
 
@@ -85,9 +89,11 @@ pub fn parse_partner(word: &str) -> Option<String> {
     word.strip_prefix(PARTNER).map(str::to_owned)
 }
 
-/// Makes a listening socket drop connection requests (SYN), which clients then repeat. Newer kernels ask for `NET_ADMIN`.
+/// Makes a listening socket drop SYN packets, which clients then retransmit. Newer kernels require
+/// `NET_ADMIN`.
 ///
-/// A connection whose handshake ends meanwhile inherits the filter, so that drops nothing else.
+/// A connection whose handshake completes meanwhile inherits the filter, so the filter must drop
+/// nothing but SYNs.
 pub fn ignore_connects(listener: BorrowedFd<'_>) -> io::Result<()> {
     // Operation codes from linux/bpf_common.h. The packet begins with its TCP header (RFC 9293, 3.1).
     const LOAD_BYTE: u16 = 0x30;
@@ -111,7 +117,7 @@ pub fn answer_connects(listener: BorrowedFd<'_>) {
 }
 
 impl Message {
-    /// Returns `None` for a packet of a later version.
+    /// Parses a packet; `None` for an unknown message, such as one from a newer version.
     pub fn parse(text: &str) -> Option<Self> {
         let (kind, rest) = text.split_once(' ').unwrap_or((text, ""));
         let mut words = rest.split(' ');
@@ -169,7 +175,7 @@ impl fmt::Display for Message {
     }
 }
 
-/// Opens the proxy's socket. It replaces that of an earlier proxy in one step.
+/// Opens the proxy's socket, atomically replacing that of an earlier proxy.
 pub fn listen(directory: &Path) -> io::Result<UnixListener> {
     listen_as(directory, SOCKET_NAME)
 }
@@ -177,12 +183,13 @@ pub fn listen(directory: &Path) -> io::Result<UnixListener> {
 pub(super) fn listen_as(directory: &Path, name: &str) -> io::Result<UnixListener> {
     std::fs::create_dir_all(directory)?;
     let fresh = directory.join(name).with_extension("new");
-    // It exists only if a process was killed at this point.
+    // Remove any leftover from a process that was killed before the rename below.
     let _ = std::fs::remove_file(&fresh);
     let socket = packet_socket()?;
     socket.bind(&SockAddr::unix(&fresh)?)?;
     socket.listen(BACKLOG)?;
-    // Root without capabilities has no right to the socket of another user. The proxy checks the user of each peer.
+    // Make the socket world-writable, as root without capabilities cannot open another user's
+    // socket. The proxy checks each peer's user instead.
     rustix::fs::chmod(&fresh, rustix::fs::Mode::from_raw_mode(0o666))?;
     rustix::fs::chmod(directory, rustix::fs::Mode::from_raw_mode(0o755))?;
     std::fs::rename(fresh, directory.join(name))?;
@@ -215,7 +222,8 @@ impl StandInChannel {
         self.0.async_io(Interest::WRITABLE, send).await
     }
 
-    /// Returns the next known message with its descriptor. Fails when the peer has ended.
+    /// Returns the next known message, with its file descriptor if any. Fails once the peer has
+    /// shut down its side.
     pub async fn receive(&self) -> io::Result<(Message, Option<OwnedFd>)> {
         loop {
             let received = self.0.async_io(Interest::READABLE, || self.try_receive());
@@ -232,13 +240,14 @@ impl StandInChannel {
         Ok(message.map(|message| (message, descriptors.pop())))
     }
 
-    /// Whether the peer has closed its socket, and not only ended its direction. It skips the message of this test.
+    /// Whether the peer has closed its socket, rather than only shut down its write half. Tests
+    /// this by sending a message that the peer ignores.
     pub fn is_closed(&self) -> bool {
         let sent = SockRef::from(&self.0).send(b"ping");
         sent.is_err_and(|error| error.kind() != io::ErrorKind::WouldBlock)
     }
 
-    /// Tells the peer that this side ends, and waits until the peer has ended too.
+    /// Shuts down the write half, and waits until the peer has done the same.
     pub async fn finish(&self) {
         // Fails only if the peer has gone.
         let _ = SockRef::from(&self.0).shutdown(std::net::Shutdown::Write);

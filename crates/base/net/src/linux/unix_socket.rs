@@ -1,4 +1,4 @@
-//! Passing of file descriptors between processes, and the users whom a process trusts with that.
+//! Passes file descriptors over Unix sockets, and decides which peer users are trusted.
 
 use std::{
     io::{self, IoSlice, IoSliceMut},

@@ -2,12 +2,12 @@
 
 use std::{collections::HashMap, net::IpAddr};
 
-/// The addresses of names. A name may stand on several lines.
+/// Addresses by host name. A name may appear on several lines.
 #[derive(Debug, Default)]
 pub(super) struct Hosts(HashMap<String, Vec<IpAddr>>);
 
 impl Hosts {
-    /// Lines without a valid address are skipped, as in libc.
+    /// Parses a hosts file, skipping lines without a valid address, as libc does.
     pub(super) fn parse(text: &[u8]) -> Self {
         let mut hosts = HashMap::<_, Vec<_>>::new();
         for line in String::from_utf8_lossy(text).lines() {

@@ -41,7 +41,7 @@ fn policy(address: IpAddr) -> (u8, u8) {
     }
 }
 
-/// Scope of a unicast address: that of links before the global one.
+/// Returns the scope of a unicast address. Link-local sorts before global.
 fn scope(address: IpAddr) -> u8 {
     const LINK: u8 = 2;
     const GLOBAL: u8 = 14;

@@ -37,14 +37,14 @@ pub(super) struct QueryAnswer {
     pub(super) is_partial: bool,
 }
 
-/// No server has answered.
+/// Error of a query that no name server answered.
 #[derive(Debug)]
 pub(super) struct QueryError {
     /// The result at each server.
     pub(super) reason: String,
-    /// Whether a server did not respond. Another query would wait as long.
+    /// Whether a server timed out, in which case another query would wait just as long.
     pub(super) is_timeout: bool,
-    /// The error of this host, if it kept a server from being asked.
+    /// The local error, such as running out of file descriptors, that prevented a query.
     pub(super) shortage: Option<io::Error>,
 }
 
@@ -75,7 +75,8 @@ pub(super) async fn query(
             _ => settings.timeout,
         };
         is_timeout = false;
-        // A refusal is final; a server that did not respond may have been busy.
+        // Later rounds retry only servers that timed out, which may have been busy. An error is
+        // final.
         for (server, failure) in servers
             .iter_mut()
             .filter(|server| round == 0 || server.1.is_empty())
@@ -161,7 +162,7 @@ async fn exchange_udp(server: SocketAddr, query: &Message, bytes: &[u8]) -> io::
     let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
     loop {
         let length = socket.recv(&mut buffer).await?;
-        // Any other datagram may be forged.
+        // Ignore datagrams that do not match the query, as they may be forged.
         if let Some(response) = parse_response(&buffer[..length], query) {
             return Ok(response);
         }
@@ -173,7 +174,7 @@ fn parse_response(bytes: &[u8], query: &Message) -> Option<Message> {
     let message = Message::from_vec(bytes).ok()?;
     let is_response = message.metadata.message_type == MessageType::Response
         && message.metadata.id == query.metadata.id
-        // A server that cannot read the query does not repeat it.
+        // A server that cannot parse the query does not echo it.
         && (message.queries == query.queries || message.queries.is_empty());
     is_response.then_some(message)
 }

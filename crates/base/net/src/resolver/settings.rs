@@ -10,7 +10,8 @@ use resolv_conf::{Config, ScopedIp};
 
 use crate::interfaces::interfaces;
 
-/// The limits of libc: name servers, time per query, rounds, dots. Since glibc 2.26, domains to search have none.
+/// libc's limits on name servers, `timeout`, `attempts` and `ndots`. Since glibc 2.26, the search
+/// list has no limit.
 const SERVERS_MAX: usize = 3;
 const TIMEOUT_MAX: u32 = 30;
 const ATTEMPTS_MAX: u32 = 5;
@@ -19,7 +20,7 @@ const DOTS_MAX: u32 = 15;
 /// The settings of name resolution.
 #[derive(Debug, Clone)]
 pub(super) struct ResolvConf {
-    /// In the order of the file. Never empty.
+    /// The name servers, in file order. Never empty.
     pub(super) servers: Vec<SocketAddr>,
     search: Vec<Name>,
     dots: usize,
@@ -27,16 +28,16 @@ pub(super) struct ResolvConf {
     pub(super) timeout: Duration,
     /// Rounds over all servers.
     pub(super) attempts: u32,
-    /// Whether queries begin at another server each time.
+    /// Whether each query starts at the next server (`options rotate`).
     pub(super) rotates: bool,
     /// Whether queries go over TCP from the start.
     pub(super) is_tcp_only: bool,
-    /// Whether names have IPv4 addresses alone.
+    /// Whether to skip AAAA queries (`options no-aaaa`).
     pub(super) is_v4_only: bool,
 }
 
 impl ResolvConf {
-    /// Invalid lines are skipped, as in libc.
+    /// Parses resolv.conf, skipping invalid lines, as libc does.
     pub(super) fn parse(text: &[u8], port: u16) -> Self {
         let (config, errors) = Config::parse_with_errors(text);
         for error in errors {

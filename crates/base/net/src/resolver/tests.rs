@@ -27,7 +27,7 @@ enum Script {
     Code(ResponseCode),
     /// Answers with these records, and with NXDOMAIN for other names.
     Zone(BTreeMap<&'static str, Vec<RData>>),
-    /// The same; answers by UDP are truncated.
+    /// Like `Zone`, but UDP responses are truncated.
     Large(BTreeMap<&'static str, Vec<RData>>),
     /// Like `Zone`, but queries for IPv4 addresses fail.
     FailsForV4(BTreeMap<&'static str, Vec<RData>>),

@@ -1,7 +1,7 @@
-//! Follows the addresses of a set of names in the background.
+//! Re-resolves a set of names periodically in the background.
 //!
-//! Each name has one address. It stays for as long as DNS lists it, so round-robin answers change no route, and it stays while
-//! lookups fail.
+//! Each name has one selected address. It is kept for as long as DNS returns it, so round-robin
+//! answers change no route, and also while lookups fail.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,7 +19,7 @@ use crate::interfaces::source_towards;
 /// Maximum number of concurrent lookups, and of queued results.
 const LOOKUPS_MAX: usize = 32;
 
-/// The current addresses of some names.
+/// Tracks the current address of each name in a set.
 #[derive(Debug)]
 pub struct NameTracker {
     resolver: Resolver,
@@ -34,7 +34,7 @@ pub struct NameTracker {
 
 #[derive(Debug)]
 struct TrackedName {
-    /// One of the `listed` addresses, or the one that was known before the first lookup.
+    /// The selected address: one of `listed`, or the one that was known before the first lookup.
     address: Option<IpAddr>,
     /// Result of the last successful lookup.
     listed: Vec<IpAddr>,
@@ -97,7 +97,8 @@ impl NameTracker {
         let (slots, lookups_tx) = (self.slots.clone(), self.lookups_tx.clone());
         AbortOnDropHandle::new(sys::task::spawn(async move {
             while let Ok(slot) = slots.acquire().await {
-                // resolv.conf bounds the lookup. A shorter timeout would never reach its second name server.
+                // No timeout here: resolv.conf bounds the lookup, and a shorter timeout would never
+                // reach the second name server.
                 let result = resolver.addresses(&name).await;
                 drop(slot);
                 let name = name.clone();
@@ -163,8 +164,9 @@ impl NameTracker {
         self.names.get(name).map_or(&[], |tracked| &tracked.listed)
     }
 
-    /// The other addresses of a name in the same family. They are in ascending order from the current one on, so repeated
-    /// switches to the first of them visit all.
+    /// Returns the name's other addresses in the same family. They are in ascending order, starting
+    /// after the current one and wrapping around, so repeatedly switching to the first visits them
+    /// all.
     pub fn alternatives(&self, name: &str) -> Vec<IpAddr> {
         let tracked = self.names.get(name);
         let Some((tracked, current)) = tracked.and_then(|name| Some((name, name.address?))) else {
@@ -209,7 +211,7 @@ fn select(
     let wants_v4 = family.as_ref().or_else(|| listed.first())?.is_ipv4();
     let rank = |address: &IpAddr| (address.is_ipv4() != wants_v4, Some(*address) != current);
     let best = listed.iter().copied().min_by_key(rank)?;
-    // An address of the other family is no replacement if this host cannot use it.
+    // Do not switch to the other address family if this host has no route to the new address.
     let kept = current.filter(|current| current.is_ipv4() != best.is_ipv4() && !has_route(best));
     kept.or(Some(best))
 }

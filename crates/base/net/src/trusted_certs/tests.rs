@@ -38,7 +38,7 @@ fn verify(
     verified.map(drop)
 }
 
-/// The result at the present time, in a word.
+/// Verifies at the current time, and summarises the result in one word.
 fn result(trusted: &str, sent: &[&str], name: &str) -> &'static str {
     let names = ValidNames::AlternativeOrCommon;
     match verify(trusted, sent, name, names, UnixTime::now()) {
@@ -64,14 +64,15 @@ fn private_certificates_are_verified_as_by_curl() {
     ] {
         assert_eq!(result(own, &[own], host), expected, "{own} {host}");
     }
-    // One that an authority has issued: of version 1, and with the issuer's name after its own.
+    // Certificates issued by a CA: one of version 1, and one where the issuer's name follows its
+    // own.
     for (sent, host, expected) in [
         ("v1-issued", HOST, "valid"),
         ("v1-issued", "authority", "name"),
         ("named-issuer", HOST, "valid"),
         ("named-issuer", "authority", "name"),
         ("v1", HOST, "unknown"),
-        // A common name for a domain, beside an alternative name that is no host.
+        // A wildcard common name, alongside an alternative name that is not a host.
         ("wildcard", "a.intranet.example", "valid"),
         ("wildcard", "intranet.example", "name"),
         ("wildcard", "a.b.intranet.example", "name"),

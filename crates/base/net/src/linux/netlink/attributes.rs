@@ -48,12 +48,12 @@ impl<'a> AttributeWriter<'a> {
     }
 }
 
-/// Fills up to a multiple of four.
+/// Pads with zeros to a multiple of four bytes.
 pub fn pad(bytes: &mut Vec<u8>) {
     bytes.resize(bytes.len().next_multiple_of(4), 0);
 }
 
-/// Reads attributes; ends at the first that is cut short.
+/// Iterator over netlink attributes. Stops at the first truncated one.
 #[derive(Debug, Clone)]
 pub struct AttributeReader<'a>(&'a [u8]);
 
@@ -110,7 +110,7 @@ mod tests {
             inner.bytes(2, &[9]);
         });
         assert_eq!(bytes.len() % 4, 0);
-        // "inet" with its zero is five bytes, and three fill it up.
+        // "inet" with its NUL is five bytes, followed by three bytes of padding.
         assert_eq!(bytes[..12], *b"\x09\0\x01\0inet\0\0\0\0");
         let parse = AttributeReader::new(&bytes);
         assert_eq!(parse.text(1), Some("inet"));
@@ -127,7 +127,7 @@ mod tests {
         for length in 0..bytes.len() {
             assert_eq!(AttributeReader::new(&bytes[..length]).count(), 0);
         }
-        // A length below that of the head.
+        // A length smaller than the attribute header.
         assert_eq!(AttributeReader::new(&[1, 0, 1, 0, 0, 0, 0, 0]).count(), 0);
     }
 }

@@ -22,8 +22,8 @@ pub mod kind {
 pub const INET: u8 = 1;
 const UNSPECIFIED: u8 = 0;
 
-/// Length of the nfnetlink header after that of the message: family, version, and a resource ID that only batch
-/// delimiters use.
+/// Length of the nfnetlink header that follows the netlink header: family, version, and a resource
+/// ID that only batch delimiters use.
 pub const SUBHEAD_BYTES: usize = 4;
 /// Subsystem number of nf_tables in nfnetlink.
 pub const SUBSYSTEM: u16 = 10;
@@ -95,8 +95,9 @@ impl Batch {
         self.bytes.len()
     }
 
-    /// Returns the bytes to send, the sequence number of the begin delimiter, to which a rejection of
-    /// the whole batch refers, and that of the last message, which the kernel acknowledges.
+    /// Finishes the batch. Returns its bytes and two sequence numbers: that of the begin delimiter,
+    /// which the kernel cites when it rejects the whole batch, and that of the last message, which
+    /// it acknowledges.
     pub fn finish(mut self) -> (Vec<u8>, u32, u32) {
         if let Some(last) = self.last {
             let flags = last + 6;

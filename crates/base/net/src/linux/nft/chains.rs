@@ -24,7 +24,7 @@ pub struct BaseChain<'a> {
     pub family: u8,
     /// Name of its table.
     pub table: &'a str,
-    /// Its name in that table.
+    /// Name of the chain.
     pub name: &'a str,
     /// `filter`, `nat` or `route`.
     pub chain_type: &'a str,
@@ -35,7 +35,7 @@ pub struct BaseChain<'a> {
 /// Passes the base chains of all families to `take`.
 ///
 /// # Errors
-/// When the kernel cannot be asked, as without `CAP_NET_ADMIN`.
+/// If the netlink request fails, for example without `CAP_NET_ADMIN`.
 pub fn list(take: &mut dyn FnMut(BaseChain<'_>)) -> Result<(), NetlinkError> {
     let request = (SUBSYSTEM << 8 | u16::from(kind::GET_CHAIN), DUMP);
     let all_families = [0; SUBHEAD_BYTES];

@@ -15,10 +15,11 @@ const PAUSE: Duration = Duration::from_millis(50);
 /// Maximum number of messages that are discarded for one notification.
 const MESSAGES_MAX: usize = 4096;
 
-/// A subscription.
+/// A subscription to nf_tables change notifications.
 #[derive(Debug)]
 pub struct Changes {
-    /// A netlink socket. The runtime reads it like any other with datagrams.
+    /// A netlink socket, wrapped as a `UdpSocket` so that Tokio can poll it like any datagram
+    /// socket.
     socket: UdpSocket,
     quiet_until: Instant,
 }
@@ -28,7 +29,7 @@ impl Changes {
     pub fn subscribe() -> io::Result<Self> {
         let socket = netlink::connect(NETLINK_NETFILTER)?;
         socket.add_membership(GROUP)?;
-        // Lost messages are no error: one of them is enough.
+        // Ignore buffer overruns: a single notification is enough to detect a change.
         socket.set_no_enobufs(true)?;
         Ok(Self {
             socket: UdpSocket::from_std(socket.as_fd().try_clone_to_owned()?.into())?,

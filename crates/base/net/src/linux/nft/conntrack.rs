@@ -36,7 +36,7 @@ pub struct Connection {
     pub original: (SocketAddr, SocketAddr),
     /// Source and destination as the server sees them.
     pub translated: (SocketAddr, SocketAddr),
-    /// Whether it is a TCP connection that has ended.
+    /// Whether this is a closed TCP connection.
     pub is_closed: bool,
     /// The kernel's message. It has the entry's ID, so it never matches a later connection with the same ports.
     message: Vec<u8>,
@@ -52,8 +52,8 @@ impl Connection {
         Ok(connections)
     }
 
-    /// Ends the translation. The next packet of a TCP client is answered with a reset, and that of a UDP client is
-    /// translated anew.
+    /// Deletes the entry, and with it the NAT mapping. A TCP client's next packet gets a reset; a
+    /// UDP client's next packet is translated afresh.
     pub fn delete(&self) {
         // The entry may have expired.
         let _ = exchange(NETLINK_NETFILTER, (DELETE, ACK), &self.message, |_| {});
@@ -79,9 +79,11 @@ impl Connection {
     }
 }
 
-/// Returns whether packets from this host to its address `ip` are known to get no entry, and so no translation.
+/// Returns whether local packets to this host's address `ip` are known to bypass conntrack, and
+/// therefore NAT.
 ///
-/// A socket sends a datagram to itself. The kernel makes the entry before that call returns.
+/// The test sends a datagram from a socket to itself. If it is tracked, the entry exists before
+/// that call returns.
 pub fn ignores_loopback(ip: IpAddr) -> bool {
     let send = || {
         let socket = UdpSocket::bind((ip, 0))?;

@@ -84,8 +84,9 @@ impl Expressions<'_, '_> {
         .equals(&[1])
     }
 
-    /// Looks up the packet's socket at the address in the registers, as for a transparent proxy, and continues only if it is
-    /// one. In any case, a SYN that has a listener removes the socket of an earlier connection in TIME_WAIT.
+    /// Looks up the packet's socket at the address in the registers, and continues only if that is
+    /// a transparent socket. As a side effect in either case, a SYN that has a listener removes an
+    /// earlier connection's TIME_WAIT socket.
     pub fn tproxy(&mut self, family: u8) -> &mut Self {
         self.add("tproxy", |attributes| {
             attributes.number(1, family.into());

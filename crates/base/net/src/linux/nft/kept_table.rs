@@ -1,5 +1,5 @@
-//! A small table with fixed rules and one set or map. It has the elements that its owner wants, also after changes by
-//! other programs.
+//! A small nf_tables table with fixed rules and one set or map. It is kept in the desired state,
+//! and restored after changes by other programs.
 
 use crate::linux::netlink::{CREATE, attributes::AttributeWriter};
 
@@ -9,7 +9,7 @@ use super::{
     table::{Elements, Rules, Ruleset, elements, rules},
 };
 
-/// The table.
+/// An nf_tables table that is kept in a desired state.
 #[derive(Debug)]
 pub struct KeptTable {
     ruleset: Ruleset,
@@ -18,10 +18,11 @@ pub struct KeptTable {
     /// Writes the chains, the set and the rules of a new table.
     fill: fn(&Ruleset, &mut Batch),
     nft: Option<Nft>,
-    /// Generation of nf_tables that the changes of this table have reached; `None` if its state is unknown.
+    /// The nf_tables generation at which the table was last known to be correct; `None` if its
+    /// state is unknown.
     generation: Option<u32>,
     rules: Rules,
-    /// `None` if there has to be no table.
+    /// The desired elements; `None` if the table should not exist.
     elements: Option<Elements>,
 }
 
@@ -38,13 +39,13 @@ impl KeptTable {
         }
     }
 
-    /// Brings the table to these elements; `None` removes it.
+    /// Updates the table to have exactly these elements; `None` deletes the table.
     pub fn update(&mut self, wanted: Option<Elements>) -> Result<(), NftError> {
         let before = std::mem::replace(&mut self.elements, wanted);
         if self.generation.is_some() && before == self.elements {
             return Ok(());
         }
-        // A change fails if another program has removed the table.
+        // Try an incremental update first. It fails if another program has deleted the table.
         if let (Some(_), Some(before), Some(wanted)) =
             (self.generation, before, self.elements.clone())
             && self.change(&before, &wanted).is_ok()
@@ -54,7 +55,7 @@ impl KeptTable {
         self.build()
     }
 
-    /// Makes the table anew if another program has changed it. Returns whether that was necessary.
+    /// Rebuilds the table if another program has changed it. Returns whether it was rebuilt.
     pub fn restore(&mut self) -> Result<bool, NftError> {
         if self.is_unchanged()? {
             return Ok(false);
@@ -68,13 +69,14 @@ impl KeptTable {
         if self.is_unchanged()? {
             return self.update(wanted);
         }
-        // Later calls must not take the table for this process's own.
+        // Mark the state as unknown, so that later calls do not treat the table as this process's
+        // own.
         self.generation = None;
         Ok(())
     }
 
-    /// Whether the table has its rules and elements. After a change of nf_tables, which is usually one of another
-    /// table, the kernel is asked.
+    /// Whether the table still has the expected rules and elements. Reads them back only if the
+    /// nf_tables generation has changed, which is usually due to another table.
     fn is_unchanged(&mut self) -> Result<bool, NftError> {
         let Some(expected) = self.generation else {
             return Ok(false);
@@ -127,8 +129,8 @@ impl KeptTable {
         } else {
             rules(self.nft()?, table)?
         };
-        // Changes by other programs lead to another generation. After one in these moments, the rules that were just read
-        // may be theirs, so the state stays unknown.
+        // An unexpected generation means that another program made a concurrent change. The rules
+        // just read may then be that program's, so the state stays unknown.
         let expected = generation.wrapping_add(commits);
         self.generation = (self.nft()?.generation()? == expected).then_some(expected);
         Ok(())
@@ -152,7 +154,8 @@ impl KeptTable {
         Ok(())
     }
 
-    /// Commits a batch together with changes of elements, as far as they fit into it. Returns the number of commits.
+    /// Commits `batch` plus the element changes, split into further batches if they do not fit.
+    /// Returns the number of commits.
     fn commit<'a>(
         &mut self,
         mut batch: Batch,

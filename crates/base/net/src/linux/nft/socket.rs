@@ -10,8 +10,9 @@ use crate::linux::netlink::{
     protocols::NETLINK_NETFILTER,
 };
 
-/// Requested send buffer: room for the elements of all 65,535 ports. Requires the privilege in the initial
-/// user namespace; without it batches are limited to [`BATCH_BYTES_MIN`].
+/// Requested send buffer size, large enough for the elements of all 65,535 ports. Setting it needs
+/// privileges in the initial user namespace; without them batches are limited to
+/// [`BATCH_BYTES_MIN`].
 const SEND_BUFFER_BYTES: usize = 64 * 1024 * 1024;
 /// Batch size that always fits: the default buffer has 212,992 bytes, some of them for the kernel's own
 /// data.
@@ -21,7 +22,7 @@ const RECEIVE_BYTES: usize = 256 * 1024;
 /// Maximum attempts for a dump that is interrupted by changes.
 const DUMP_ATTEMPTS_MAX: usize = 16;
 
-/// `NLM_F_DUMP_INTR`, `_CAPPED` and `_ACK_TLVS`.
+/// `NLM_F_DUMP_INTR` and `NLM_F_ACK_TLVS`.
 const INTERRUPTED: u16 = 0x10;
 const HAS_ATTRIBUTES: u16 = 0x200;
 
@@ -42,7 +43,7 @@ pub enum NftError {
     /// The response is invalid. It is unknown whether the request was applied.
     #[error("no usable answer from the kernel: {0}")]
     Answer(io::Error),
-    /// Other programs change nf_tables constantly. Nothing was changed.
+    /// Every attempt at a dump was interrupted by another program's changes. Nothing was changed.
     #[error("nf_tables was changed by other programs during each of {DUMP_ATTEMPTS_MAX} reads")]
     Unsteady,
 }

@@ -1,4 +1,4 @@
-//! Tables of an agent: parts that all of them share, and how to read them back.
+//! Building blocks shared by the agent's nf_tables tables, and functions to read a table back.
 
 use std::{
     collections::BTreeMap,
@@ -38,7 +38,7 @@ pub type Rules = Vec<[Option<Vec<u8>>; 3]>;
 /// Writes the expressions of a rule.
 pub type Fill<'a> = dyn Fn(&mut Expressions<'_, '_>) + 'a;
 
-/// Identity of an agent's table.
+/// The name of one of the agent's tables, and the bind address that its rules match.
 #[derive(Debug, Clone)]
 pub struct Ruleset {
     pub table: String,
@@ -50,7 +50,7 @@ impl Ruleset {
         if self.bind.is_ipv4() { IPV4 } else { IPV6 }
     }
 
-    /// Register that follows an address in [`REGISTER`].
+    /// Returns the first register after an IP address stored at [`REGISTER`].
     pub fn behind_address(&self) -> u32 {
         REGISTER + if self.bind.is_ipv4() { 1 } else { 4 }
     }
