@@ -11,12 +11,12 @@ use crate::{
 };
 use proxy::plane::{Plane, Planes};
 
-/// A choice of data planes for a host.
+/// The combination of data planes that a host runs.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Kind {
     /// The built-in proxy alone.
     Builtin,
-    /// The kernel, and the built-in proxy for the clients that it leaves alone.
+    /// The kernel, and the built-in proxy for the clients that the kernel does not redirect.
     Kernel,
     /// HAProxy, and the built-in proxy for the ports that it cannot serve.
     Haproxy,
@@ -31,9 +31,10 @@ pub enum Kind {
 pub enum BuiltinPorts {
     /// All ports.
     All,
-    /// Those that other data planes leave out: UDP, private ones, and those that containers of this host publish.
+    /// Only ports that other data planes cannot serve: UDP ports, private ports, and those that
+    /// containers on this host publish.
     Fallback,
-    /// None: this host serves no service port. It still serves stand-ins, and tunnels to its instances.
+    /// No service port. The proxy still serves stand-ins, and tunnels to this host's instances.
     None,
 }
 
@@ -57,12 +58,12 @@ impl BuiltinPorts {
     }
 }
 
-/// Inputs of a data plane that starts.
+/// Everything needed to start a data plane.
 #[derive(Debug)]
 pub struct Setup<'a> {
-    /// Views and reports.
+    /// The channel of views that data planes follow, and the registry of their reports.
     pub planes: &'a Planes,
-    /// Tasks that the agent awaits at its end.
+    /// Tasks that the agent awaits on shutdown.
     pub tasks: &'a TaskTracker,
     /// Address of the services.
     pub bind: IpAddr,
@@ -70,7 +71,7 @@ pub struct Setup<'a> {
     pub gossip_port: u16,
     /// Ports of the agent itself.
     pub reserved_ports: Vec<u16>,
-    /// Control group of the clients; by default all programs of this machine.
+    /// The cgroup whose connections are redirected; by default all processes of this machine.
     pub control_group: Option<PathBuf>,
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
@@ -79,7 +80,7 @@ pub struct Setup<'a> {
 }
 
 impl Kind {
-    /// All kinds, in the order of messages.
+    /// All kinds, in the order in which messages list them.
     pub const ALL: [Self; 5] = [
         Self::Builtin,
         Self::Kernel,

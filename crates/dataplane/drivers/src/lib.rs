@@ -1,7 +1,8 @@
-//! Control of the data planes: which of them run, the order in which they take ports, and the drivers of the proxy process,
-//! the kernel, HAProxy and Envoy.
+//! Control of the data planes: which of them run, the order in which they take ports, and the
+//! drivers of the proxy process, the kernel, HAProxy and Envoy.
 //!
-//! No byte of a client passes this code. It is a crate apart from `proxy`, so that it can be compiled for size alone.
+//! No client traffic passes through this code. It is separate from the `proxy` crate so that it can
+//! be optimised for size.
 
 pub mod closed_ports;
 pub mod envoy;

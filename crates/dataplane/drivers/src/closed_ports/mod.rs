@@ -1,11 +1,13 @@
-//! Calls to ports whose service has no instance left, beside all data planes.
+//! Counts refused connections to service ports that have no instance left. Runs alongside all data
+//! planes.
 //!
-//! The kernel refuses such a connection, so no proxy learns of it. A listener would turn the refusal into a reset, after which
-//! fewer clients try again, and a rule of nf_tables would outlive a crashed agent. So the agent receives a copy of the connection
-//! requests, while there is such a port. A port belongs to its last service for as long as the catalog has a record of that.
+//! The kernel refuses such a connection, so no proxy sees it. A listener would turn the refusal
+//! into a reset, after which fewer clients retry, and an nf_tables rule would outlive a crashed
+//! agent. So while such a port exists, the agent receives a copy of each SYN on a raw socket. A
+//! port is attributed to its last service for as long as the catalog has a record of that service.
 //!
-//! Detection needs `CAP_NET_RAW` and covers up to 256 ports. It does not work for redirected ports, or if the bind address is
-//! the host's own address.
+//! Detection needs `CAP_NET_RAW` and covers up to 256 ports. It does not work for redirected ports,
+//! or if the bind address is the host's own address.
 
 mod requests;
 
@@ -30,12 +32,14 @@ use proxy::{
 };
 use sys::lock;
 
-/// Shortest pause between two searches of the catalog. They take a fiftieth of the time at most.
+/// Minimum delay between two scans of the catalog. The delay is also at least `PAUSE_FACTOR` times
+/// the last scan's duration, so scans take at most 2% of the time.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_FACTOR: u32 = 50;
-/// Maximum number of entries between two readings. Further clients count as programs of this host.
+/// Maximum number of per-client entries between two readings. Further clients are attributed to
+/// this host.
 const REFUSALS_MAX: usize = 4096;
-/// Time within which the requests of one address are those of one container.
+/// SYNs from one address within this time are attributed to the same container.
 const SAME_CLIENT_WITHIN: Duration = Duration::from_millis(100);
 
 /// Counter of refused connections.
@@ -55,11 +59,13 @@ struct ClosedPort {
     service: String,
     unit: Unit,
     is_observed: bool,
-    /// Number of the first routes without it. A data plane with older ones may still serve it.
+    /// Version of the first routes that lack this port. A data plane with older routes may still
+    /// serve it.
     since_routes: u64,
 }
 
-/// Counts the connections that this host refuses at the address `bind`, until the views end.
+/// Counts the connections that this host refuses at the address `bind`, until the channel of views
+/// closes.
 pub async fn run(mut planes: Planes, bind: IpAddr) {
     let closed = Arc::new(ClosedPorts::default());
     planes
@@ -113,7 +119,8 @@ pub async fn run(mut planes: Planes, bind: IpAddr) {
     }
 }
 
-/// Returns whether a data plane has the port by now, or still answers there with 503. It counts the call itself then.
+/// Returns whether a data plane serves the port by now, or still responds there with 503. In that
+/// case the data plane counts the call itself.
 fn is_served(planes: &Planes, port: u16) -> bool {
     let has_route = planes.views_rx.borrow().routes.by_port.contains_key(&port);
     let builtin = planes.reports.builtin().unwrap_or_default();
@@ -139,13 +146,14 @@ fn closed_ports(view: &View, bind: IpAddr) -> BTreeMap<PortKey, ClosedPort> {
             }
         }
     }
-    // At any other address, a program of this host may have taken the port.
+    // Watch only a dedicated bind address: at any other, a local process may have taken the port.
     let is_dedicated =
         !bind.is_unspecified() && !bind.is_loopback() && view.routes.host != Some(bind);
     let (mut ports, mut observed) = (BTreeMap::new(), 0);
     for (key, owner) in owners {
         let placement = view.routes.vacant.get(&key);
-        // A redirection changes the port before the socket receives the request, and an unserved port is a container's.
+        // Skip redirected ports, which are rewritten before the raw socket sees the SYN, and
+        // unserved ports, which belong to a container.
         let is_diverted = placement.is_some_and(|placement| {
             matches!(placement.preferred(), Some(Intake::Redirected) | None)
         });
@@ -180,7 +188,8 @@ impl Counts {
         self.ports = ports;
     }
 
-    /// Counts a refused connection of a container or another machine at this address, or else of this host.
+    /// Counts a refused connection. `client` is the address of a container or another machine;
+    /// `None` means this host.
     fn count(&mut self, port: u16, client: Option<IpAddr>, served_routes: u64, now: SystemTime) {
         let port = self.ports.get(&(Protocol::Tcp, port));
         let Some(port) = port.filter(|port| port.since_routes <= served_routes) else {
@@ -212,7 +221,7 @@ impl Counts {
 }
 
 impl Counters for ClosedPorts {
-    /// Each service with a closed port has an entry, also without calls.
+    /// Returns an entry for each service with a closed port, even if it had no calls.
     fn take_calls<'a>(&'a self, _: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         let counts = &mut *lock(&self.0);
         let mut readout = Readout::default();

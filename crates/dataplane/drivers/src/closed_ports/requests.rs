@@ -1,4 +1,5 @@
-//! Raw socket that receives the connection requests (SYN) to some ports of one address. The kernel answers them as before.
+//! Raw socket that receives copies of the SYN packets sent to some ports of one address. The kernel
+//! still handles them as usual.
 
 use std::{
     io,
@@ -17,10 +18,10 @@ const FLAGS: usize = 13;
 const SYN: u8 = 0x02;
 const ACK: u8 = 0x10;
 
-/// Receiver of connection requests.
+/// Raw socket that receives TCP connection requests (SYN).
 #[derive(Debug)]
 pub(super) struct Requests {
-    /// A raw socket has the interface of a datagram socket.
+    /// The raw socket, wrapped as a `UdpSocket` because it has the same interface.
     socket: UdpSocket,
 }
 
@@ -39,7 +40,7 @@ impl Requests {
         Ok(Self { socket })
     }
 
-    /// Replaces the ports. Requests that have arrived stay.
+    /// Replaces the set of watched ports. SYNs that are already queued are kept.
     #[cfg(target_os = "linux")]
     pub(super) fn select(&self, bind: IpAddr, ports: &[u16]) -> io::Result<()> {
         socket2::SockRef::from(&self.socket).attach_filter(&filter(bind, ports))
@@ -67,9 +68,10 @@ impl Requests {
     }
 }
 
-/// Returns `None` for another packet, which may have arrived before the filter was attached.
+/// Returns the destination port of a SYN; `None` for any other packet, which may have arrived
+/// before the filter was attached.
 fn requested_port(packet: &[u8], client: IpAddr) -> Option<u16> {
-    // Only packets of IPv4 come with their network header.
+    // Raw sockets include the IP header only for IPv4.
     let segment = match client {
         IpAddr::V4(_) => packet.get(usize::from(packet.first()? & 0x0f) * 4..)?,
         IpAddr::V6(_) => packet,

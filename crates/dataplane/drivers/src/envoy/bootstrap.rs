@@ -1,8 +1,8 @@
 //! Bootstrap file for Envoy: `sidecar envoy-bootstrap`.
 //!
-//! It has the settings of Go Sidecar's users, and others that make Envoy reconnect soon after the agent
-//! was away: short pauses between attempts, and pings that detect an agent that vanished without
-//! closing the connection.
+//! It has the settings used with Go Sidecar, plus some that make Envoy reconnect soon after an
+//! agent outage: a short retry backoff, and keepalive pings that detect an agent that vanished
+//! without closing the connection.
 
 use std::net::SocketAddr;
 
@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 /// Name of the agent's cluster in the file.
 const CLUSTER: &str = "sidecar";
 
-/// Values of the file.
+/// Parameters of the Envoy bootstrap file.
 #[derive(Debug, Clone)]
 pub struct Bootstrap {
     /// Node ID of the Envoy; for display.

@@ -21,7 +21,7 @@ use proxy::calls::{Calls, Increase, Readout, Unit, Unseen};
 /// Selects the statistics of the agent's clusters that [`Stats::take_calls`] reads.
 const FILTER: &str = r"^cluster\..*_\d+(_grpc)?\.upstream_(rq_(completed|total|pending_failure_eject|2xx|5xx|active|time)|cx_(total|connect_fail|protocol_error|none_healthy|overflow|active))$";
 
-/// Statistics at the last reading, by name. Buckets of histograms have their time as well.
+/// Counter values at the last reading, keyed by name and, for histogram buckets, by latency.
 pub(super) type LastStats = Increase<(String, Option<Duration>)>;
 
 /// Response of `/stats?format=json`.
@@ -52,7 +52,7 @@ struct Histogram {
     totals: Vec<Bucket>,
 }
 
-/// Times in milliseconds.
+/// A histogram bucket. Bounds are in milliseconds.
 #[derive(Debug, Deserialize)]
 struct Bucket {
     lower_bound: f64,
@@ -60,7 +60,8 @@ struct Bucket {
     count: u64,
 }
 
-/// Returns the path of the statistics. Envoy before 1.27 has no buckets, and rejects the request for them.
+/// Returns the admin URL path that requests the statistics. Envoy before 1.27 rejects a request
+/// with `with_buckets`.
 pub(super) fn path(with_buckets: bool) -> String {
     let buckets = if with_buckets {
         "&histogram_buckets=detailed"
@@ -109,7 +110,7 @@ impl Stats {
                 (Unit::Requests, "rq_5xx" | "cx_protocol_error")
                 | (Unit::Connections, "cx_connect_fail") => (0, count, 0),
                 (Unit::Requests, "rq_active") | (Unit::Connections, "cx_active") => (0, 0, count),
-                // Envoy has tried no endpoint.
+                // These connections failed before Envoy tried any endpoint.
                 (Unit::Connections, "cx_none_healthy" | "cx_overflow") => (count, count, 0),
                 (Unit::Requests, "rq_time") => (0, 0, 0),
                 _ => continue,
@@ -128,7 +129,8 @@ impl Stats {
             let [plain, grpc] = clusters.entry(port).or_default();
             plain.total += outcome.given_up;
             plain.errors += outcome.given_up;
-            // Both have the failed connects, and only the cluster has the requests that reach no endpoint.
+            // Take the maximum, not the sum: cluster and endpoint counters both include failed
+            // connects, but only the cluster counts requests that reach no endpoint.
             grpc.errors = grpc.errors.max(outcome.grpc_errors);
         }
         let mut calls = Vec::new();
@@ -156,7 +158,8 @@ impl Stats {
     }
 }
 
-/// Leaves the protocol errors that may be bodies cut off after a successful head. The others have a status from 500.
+/// Caps `cx_protocol_error` at the number of 2xx responses, so that it counts only bodies that may
+/// have been truncated after a successful head. Other protocol errors already count as 5xx.
 fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
     let mut limited = Vec::new();
     for (key, count) in &*counters {
@@ -171,7 +174,7 @@ fn limit_protocol_errors(counters: &mut BTreeMap<(String, Option<Duration>), u64
 /// Counts the gRPC calls that were cancelled before their response as completed. Nothing else shows them, and a service that
 /// hangs would seem to have no callers.
 fn include_cancelled_grpc(counters: &mut BTreeMap<(String, Option<Duration>), u64>) {
-    // A call is sent, or has no endpoint, or its connect fails.
+    // Counters that add up to all started calls: sent, no healthy endpoint, and connect failed.
     const BEGUN: [&str; 3] = ["rq_total", "cx_none_healthy", "rq_pending_failure_eject"];
     let mut begun = BTreeMap::<_, u64>::new();
     for ((name, _), count) in &*counters {
@@ -197,7 +200,7 @@ fn unit_of(route: &Route) -> Unit {
 }
 
 impl Bucket {
-    /// Envoy rounds times down, so a bucket is at least a millisecond wide.
+    /// Returns the bucket's midpoint. Envoy rounds times down, so a bucket is at least 1 ms wide.
     fn middle(&self) -> Option<Duration> {
         let millis = self.lower_bound + self.width.max(1.0) / 2.0;
         Duration::try_from_secs_f64(millis / 1e3).ok()

@@ -40,10 +40,11 @@ use super::{messages::*, names::grpc_cluster_of, service_settings::ServiceSettin
 
 /// Connect timeout for endpoints, as in Go Sidecar.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
-/// TCP keep-alive: idle time before the first probe, interval and number of probes. An idle connection to a lost host
-/// ends within 22 s.
+/// TCP keepalive: idle time before the first probe, probe interval, and number of probes. An idle
+/// connection to a lost host closes within 22 s.
 const KEEPALIVE_SECS: (u32, u32, u32) = (10, 3, 4);
-/// Maximum time without an acknowledgement of data. An instance that does not read for so long looks the same.
+/// `TCP_USER_TIMEOUT`: how long sent data may stay unacknowledged. An instance that stops reading
+/// for this long is also treated as lost.
 const UNACKNOWLEDGED_MAX: Duration = Duration::from_secs(25);
 /// `IPPROTO_TCP` and `TCP_USER_TIMEOUT` of Linux.
 const USER_TIMEOUT: (i64, i64) = (6, 18);
@@ -147,7 +148,7 @@ fn outlier_detection(service_settings: &ServiceSettings) -> Option<OutlierDetect
     Some(OutlierDetection {
         consecutive_5xx: number(wanted.consecutive_5xx),
         consecutive_gateway_failure: number(wanted.consecutive_gateway_failure),
-        // By default Envoy only counts these failures.
+        // Enforce the ejection, since by default Envoy only counts gateway failures.
         enforcing_consecutive_gateway_failure: number(
             wanted.consecutive_gateway_failure.and(Some(100)),
         ),
@@ -185,7 +186,7 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
             }),
         }
     };
-    // The reserve has the next priority.
+    // Reserve endpoints get priority 1, so Envoy uses them only for failover.
     let priorities = [false, true].into_iter().filter_map(|is_reserve| {
         let endpoints = endpoints
             .iter()
@@ -203,7 +204,8 @@ pub(super) fn assignment(name: &str, endpoints: &BTreeMap<SocketAddr, EndpointSh
     .encode_to_vec()
 }
 
-/// Form of an HTTP listener. Envoy closes the connections of a listener that changes, so each released form stays valid.
+/// Encoding version of an HTTP listener. Envoy closes the connections of a listener that changes,
+/// so the encoding of every release remains supported.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerForm {
     Current,
@@ -275,7 +277,8 @@ fn connection_manager(
             timeout: Some(duration(
                 service_settings.request_timeout.unwrap_or_default(),
             )),
-            // 0 disables it. That of the connection manager still limits the wait for the head of a request.
+            // 0 disables the route's idle timeout. The connection manager's timeout still limits
+            // the wait for request headers.
             idle_timeout: (form != ListenerForm::V0_3)
                 .then(|| duration(service_settings.idle_timeout.unwrap_or_default())),
         }),
@@ -334,7 +337,8 @@ fn grpc_headers() -> Vec<HeaderMatcher> {
     ]
 }
 
-/// Packs a message under the name of its whole form.
+/// Packs one of this crate's trimmed messages as an `Any`, under the type URL of the full Envoy
+/// message `Whole`.
 fn pack_as<Whole: Name>(message: impl Message) -> Any {
     Any {
         type_url: Whole::type_url(),

@@ -1,7 +1,8 @@
-//! The large messages of Envoy's API, with only the fields that `encode` sets.
+//! Trimmed versions of Envoy's large protobuf messages, with only the fields that `encode` sets.
 //!
-//! Their whole forms in `envoy-types` would link encoders for hundreds of other messages. The tests decode every resource with
-//! those. The used alternative of a `oneof` is a plain field here, and a message that keeps its defaults is [`Empty`].
+//! The full messages in `envoy-types` would link encoders for hundreds of other messages; the tests
+//! decode every resource with those. The alternative of a `oneof` that is used is a plain field
+//! here, and a message that keeps its defaults is [`Empty`].
 
 use std::collections::HashMap;
 
@@ -111,7 +112,7 @@ pub(super) struct BindConfig {
     pub(super) socket_options: Vec<SocketOption>,
 }
 
-/// `HttpProtocolOptions` of this package.
+/// Envoy's `config.core.v3.HttpProtocolOptions`.
 #[derive(Message)]
 pub(super) struct CommonHttpOptions {
     #[prost(message, optional, tag = "6")]
@@ -188,7 +189,7 @@ pub(super) struct FilterChain {
     pub(super) filters: Vec<Filter>,
 }
 
-/// Also an `HttpFilter`, which has the same fields.
+/// A network filter. Also serves as `HttpFilter`, which has the same fields.
 #[derive(Message)]
 pub(super) struct Filter {
     #[prost(string, tag = "1")]

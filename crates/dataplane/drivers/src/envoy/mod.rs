@@ -1,12 +1,14 @@
 //! Envoy data plane: an xDS v3 server for an Envoy that the operator runs on this host. It uses one
-//! stream, state of the world or delta, as Go Sidecar does.
+//! aggregated stream, state of the world or delta, as Go Sidecar does.
 //!
-//! - `resources`: builds clusters, endpoints and listeners from routes; `encode`: their messages; `names`: their names;
-//!   `draining`: draining instances, which routes omit; `service_settings`: settings of this host's operator;
-//! - `subscription`: content and order of the responses on a stream; all these are pure, except for the
-//!   file of `service_settings`;
-//! - `server`: the gRPC service; `status`: its status; `traffic`: Envoy's traffic counters;
-//!   `bootstrap`: Envoy's bootstrap file.
+//! - `resources` builds clusters, endpoints and listeners from routes, using `encode` and `names`.
+//! - `draining` tracks draining instances, which routes omit.
+//! - `service_settings` has the operator's per-service settings.
+//! - `subscription` decides the content and order of the responses on a stream.
+//! - `server` is the gRPC service, and `status` its status.
+//! - `traffic` reads Envoy's traffic counters, and `bootstrap` generates its bootstrap file.
+//!
+//! The modules in the first four items are pure, except that `service_settings` reads a file.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -62,7 +64,7 @@ pub struct Settings {
     pub hostnames: Option<Resolver>,
     /// File with the settings of services.
     pub settings_file: Option<PathBuf>,
-    /// Whether the services of this host depend on an Envoy, so that one has to connect.
+    /// Whether Envoy is this host's main data plane, so that one must connect.
     pub is_needed: bool,
 }
 
@@ -77,11 +79,11 @@ pub struct EnvoyPlane {
     lookup_reporter: Reporter,
     settings_file: Option<SettingsFile>,
     is_needed: bool,
-    /// Number of the last routes for which resources were published.
+    /// Version of the last routes for which resources were published.
     published: Option<u64>,
     /// Time by which an Envoy should have connected.
     expected: Instant,
-    /// Problems that leave the routes as they are.
+    /// Reports problems that do not affect the routes.
     reporter: Reporter,
 }
 
@@ -112,7 +114,8 @@ impl EnvoyPlane {
         changed.is_some_and(|settings| self.composer.update_service_settings(&Arc::new(settings)))
     }
 
-    /// Beside another data plane, a closed port is a warning, and no Envoy is expected.
+    /// Returns a problem if no Envoy has connected in time. If Envoy only runs alongside another
+    /// data plane, none is expected, and only a failure to listen is reported, as a warning.
     fn connection_problem(&self) -> Option<Problem> {
         if !self.is_needed {
             return self.server.problem.clone().map(Problem::demoted);
@@ -141,7 +144,7 @@ impl EnvoyPlane {
         self.offer(routes);
     }
 
-    /// Gives the resources to the server. The first Envoy starts their encoding.
+    /// Passes the resources to the xDS server. They are not encoded until the first Envoy connects.
     fn offer(&mut self, routes: u64) {
         if self.server.status.has_streams() {
             self.composer.start_encoding();
@@ -166,7 +169,8 @@ impl Plane for EnvoyPlane {
         if self.published.is_none() {
             self.read_settings().await;
         }
-        // Beside another data plane, Envoy serves hosts of its own choice: it gets all ports.
+        // Alongside another data plane, Envoy does not depend on the built-in proxy, so it gets all
+        // ports. Endpoints behind tunnels are left out, as Envoy cannot reach them.
         let routes = &match self.is_needed {
             true => view.routes.clone(),
             false => Arc::new(view.routes.without_tunnels()),

@@ -25,14 +25,16 @@ pub(super) fn port_of(name: &str) -> Option<u16> {
     listener_of(name).rsplit_once(':')?.1.parse().ok()
 }
 
-/// Returns whether a cluster of the agent has the gRPC requests. All other names end with a ServicePort.
+/// Returns whether one of the agent's clusters is for gRPC requests. All other cluster names end
+/// with a ServicePort.
 pub(super) fn is_grpc(cluster: &str) -> bool {
     cluster.ends_with("grpc")
 }
 
-/// Returns the ServicePort and the route of a cluster such as `web:80:grpc`, or `web_80_grpc`: Envoy replaces colons and other
-/// signs in the names of statistics. The cluster of a former service at the port has no route, nor has one that leads to the
-/// built-in proxy, which counts its requests.
+/// Returns the ServicePort and route of a cluster such as `web:80:grpc`, or `web_80_grpc`: in stat
+/// names Envoy replaces colons and other punctuation. Returns `None` if the port now belongs to
+/// another service, or if the cluster leads to the built-in proxy, which counts those requests
+/// itself.
 pub(super) fn route_of_cluster<'a>(cluster: &str, routes: &'a Routes) -> Option<(u16, &'a Route)> {
     const SEPARATORS: [char; 2] = [':', '_'];
     let of_grpc = cluster.strip_suffix("grpc");

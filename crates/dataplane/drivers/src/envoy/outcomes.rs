@@ -1,9 +1,10 @@
 //! Outcomes of the calls to each endpoint, from the counters in Envoy's `/clusters`. Pure.
 //!
-//! `rq_success` and `rq_error` count at the head of a response, and for gRPC at its status. A request that has neither and is
-//! not active was given up by its client. Active requests include streams whose head has arrived, so that number is a lower
-//! bound: each open stream hides one such request until it ends. A cancelled gRPC stream has neither outcome as well, so
-//! nothing follows for gRPC.
+//! `rq_success` and `rq_error` are incremented at the response headers, and for gRPC at the status.
+//! A request that has neither and is not active was abandoned by its client. Active requests
+//! include streams whose headers have arrived, so the abandoned count is a lower bound: each open
+//! stream hides one abandoned request until it ends. A cancelled gRPC stream also has neither
+//! outcome, so nothing can be inferred for gRPC.
 
 use std::{
     collections::{BTreeMap, HashMap},
@@ -25,7 +26,7 @@ pub(super) struct EndpointCounts {
     pub(super) requests: u64,
     pub(super) active: u64,
     pub(super) successes: u64,
-    /// Also of requests whose connect failed.
+    /// Failed requests, including those whose connect failed.
     pub(super) errors: u64,
 }
 
@@ -39,7 +40,7 @@ pub(super) struct Outcomes {
     pub(super) instances: Vec<InstanceCalls>,
 }
 
-/// Errors that the statistics of the clusters lack.
+/// Errors at one port that the cluster statistics do not include.
 #[derive(Debug, Default)]
 pub(super) struct PortOutcome {
     pub(super) given_up: u64,
@@ -49,13 +50,14 @@ pub(super) struct PortOutcome {
 /// State of the last reading.
 #[derive(Debug, Default)]
 pub(super) struct LastEndpoints {
-    /// Each with the number of given up requests that are reported. `None` before the first reading.
+    /// Each endpoint's counters, and how many abandoned requests were already reported. `None`
+    /// before the first reading.
     counts: Option<HashMap<(String, SocketAddr), (EndpointCounts, u64)>>,
     routes: Routes,
 }
 
 impl EndpointCounts {
-    /// Requests without an outcome: those that were given up, and those that still wait.
+    /// Number of requests without an outcome: abandoned ones, and those still waiting.
     fn unanswered(self) -> u64 {
         (self.requests + self.failed_connects).saturating_sub(self.successes + self.errors)
     }
@@ -66,11 +68,12 @@ impl LastEndpoints {
         let (mut outcomes, mut kept) = (Outcomes::default(), HashMap::new());
         for (key, now) in endpoints {
             let (earlier, reported) = match &self.counts {
-                // The counts of the first reading are of any age.
+                // The first reading only sets the baseline, as its counts may be arbitrarily old.
                 None => (now, now.unanswered()),
                 Some(counts) => {
                     let known = counts.get(&key).copied();
-                    // Otherwise the endpoint is new, or Envoy is.
+                    // If the counter went down, the endpoint was re-created or Envoy restarted:
+                    // count from 0.
                     known
                         .filter(|(earlier, _)| earlier.requests <= now.requests)
                         .unwrap_or_default()

@@ -56,7 +56,7 @@ impl Kind {
     /// All types.
     pub const ALL: [Self; 3] = [Self::Cluster, Self::Endpoints, Self::Listener];
 
-    /// Identifier for programs: `cluster`, `endpoints` or `listener`.
+    /// Machine-readable name: `cluster`, `endpoints` or `listener`.
     pub fn word(self) -> &'static str {
         match self {
             Self::Cluster => "cluster",
@@ -96,7 +96,8 @@ pub struct Resource {
     pub version: String,
     /// The message, without its type URL.
     pub encoded: Vec<u8>,
-    /// The same resource as earlier releases encoded it, where that differs. An Envoy that has such a form keeps it.
+    /// Legacy encodings of this resource from earlier releases, where they differ. An Envoy that
+    /// already has one of them keeps it.
     former: Vec<(ListenerForm, Arc<Self>)>,
 }
 
@@ -196,7 +197,7 @@ impl Resources {
     }
 }
 
-/// The resources that a service has at a port.
+/// Which xDS resources exist for one service at one port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 struct Outline {
     has_cluster: bool,
@@ -227,11 +228,11 @@ pub struct Composer {
     service_settings: Arc<SettingsByService>,
     /// Addresses of hosts, in hostname mode.
     hosts: Arc<HashMap<String, IpAddr>>,
-    /// Those of all services that have a resource.
+    /// The set of resources of each service and port that has any.
     outlines: HashMap<ServiceKey, Outline>,
-    /// Their sums, by type.
+    /// Total number of resources of each type.
     counts: [usize; 3],
-    /// `None` until [`Self::start_encoding`].
+    /// The encoded resources; `None` until [`Self::start_encoding`].
     resources: Option<Resources>,
 }
 
@@ -348,7 +349,7 @@ impl Composer {
         resources.is_some_and(|resources| resources.apply(changes))
     }
 
-    /// Replaces the outline of a service at a port, and corrects the counts.
+    /// Stores which resources a service has at a port, and updates the totals.
     fn record(&mut self, key: ServiceKey, outline: Outline) {
         let before = self.outlines.remove(&key).unwrap_or_default();
         for kind in Kind::ALL {
@@ -429,8 +430,8 @@ impl Composer {
         [cluster, assignment, grpc_cluster, grpc_assignment, listener]
     }
 
-    /// Returns the built-in proxy as the only endpoint of a port that it serves. A connection in mode tcp needs none, since it
-    /// never chooses another endpoint.
+    /// Returns the built-in proxy as the only endpoint of a port that it serves. Empty in `tcp`
+    /// mode, since an existing TCP connection never picks another endpoint.
     fn relay_endpoints(&self, port: u16, route: &Route) -> BTreeMap<SocketAddr, EndpointShare> {
         if route.mode == ProxyMode::Tcp || route.placement == Placement::Unserved {
             return BTreeMap::new();
@@ -464,7 +465,8 @@ impl Composer {
             endpoints.chain(route.reserve.iter().map(|endpoint| (endpoint, true)))
         });
         let alive = alive.filter(|(endpoint, _)| !draining.contains(endpoint));
-        // Draining endpoints would count as failed ones among those that clients prefer.
+        // Give draining endpoints the reserve's priority if there is one. At the top priority,
+        // Envoy would count them as failed.
         let has_reserve = route.is_some_and(|route| !route.reserve.is_empty());
         let alive = alive.map(|(endpoint, is_reserve)| (endpoint, false, is_reserve));
         let leaving = draining

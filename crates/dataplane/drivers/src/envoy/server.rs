@@ -1,4 +1,4 @@
-//! gRPC service for [`Subscription`]: one task per stream, without decisions of its own.
+//! The xDS gRPC service. It runs one task per stream, and leaves all decisions to [`Subscription`].
 
 use std::{net::SocketAddr, sync::Arc, time::Duration};
 
@@ -41,8 +41,8 @@ const STREAMS_MAX: usize = 256;
 const CONNECTION_STREAMS_MAX: u32 = 16;
 /// Maximum size of a request, in bytes: the names and versions of 100,000 services.
 const REQUEST_BYTES_MAX: usize = 32 << 20;
-/// Length of the response queue. At most one response per resource type is outstanding, so there is
-/// always room.
+/// Capacity of the response queue. At most one response per resource type is outstanding, so it
+/// never fills up.
 const QUEUE_DEPTH: usize = 8;
 /// HTTP/2 keepalive, to detect vanished peers: time without traffic before a ping, and timeout for its
 /// answer.
@@ -260,7 +260,8 @@ trait XdsRequest: Send + 'static {
     const PROTOCOL: Protocol;
     type Response: Send + 'static;
 
-    /// Returns the node that identifies itself, the type URL, and the request.
+    /// Splits the request into the client's node identity, if sent, the type URL, and the
+    /// protocol-independent request.
     fn into_parts(self) -> (Option<Node>, String, Request);
     fn response(response: Response, node: &str) -> Self::Response;
 }

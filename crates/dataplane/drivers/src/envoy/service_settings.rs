@@ -18,7 +18,7 @@ use sys::{
 
 /// Maximum size of the file, in bytes.
 const FILE_BYTES_MAX: u64 = 1 << 20;
-/// Name for the settings of all services that are not listed.
+/// Wildcard key: its settings apply to all services that are not listed.
 const EVERY: &str = "*";
 
 /// Settings of all services.
@@ -126,7 +126,8 @@ impl SettingsByService {
 #[derive(Debug)]
 pub(super) struct SettingsFile {
     path: PathBuf,
-    /// Stamp at the last read, if there was one.
+    /// The file's metadata at the last read: `None` before the first read, `Some(None)` if the file
+    /// was missing.
     stamp: Option<Option<FileStamp>>,
     reporter: Reporter,
 }

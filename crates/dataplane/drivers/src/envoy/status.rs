@@ -34,10 +34,10 @@ pub(super) struct SharedStatus {
 #[derive(Debug, Default)]
 struct Content {
     status: EnvoyStatus,
-    /// Number of the newest routes, and of the resources that follow from them.
+    /// Versions of the newest routes, and of the resources built from them.
     newest: Option<(u64, u64)>,
     streams: BTreeMap<u64, Stream>,
-    /// Routes that all connected Envoys had last.
+    /// The last routes that all connected Envoys had applied.
     served: Served,
     next: u64,
 }
@@ -45,7 +45,7 @@ struct Content {
 #[derive(Debug, Default)]
 struct Stream {
     status: StreamStatus,
-    /// Number of the resources at which it settled.
+    /// Version of the resources that the client has fully acknowledged or rejected.
     settled_at: Option<u64>,
     rejected: Vec<Rejection>,
 }
@@ -118,7 +118,8 @@ impl SharedStatus {
         !self.lock().streams.is_empty()
     }
 
-    /// Reports the newest routes, and the resources that follow from them. Returns whether the resources are new.
+    /// Records the newest routes, and the resources built from them. Returns whether the resources
+    /// changed.
     pub(super) fn serves(&self, routes: u64, resources: &Resources) -> bool {
         let before = self.lock().newest.replace((routes, resources.number));
         before.is_none_or(|(_, number)| number != resources.number)

@@ -1,18 +1,19 @@
-//! State machine of one xDS stream: determines the content and order of the responses. Pure: requests,
-//! resources and the time go in, responses come out.
+//! State machine of one xDS stream: determines the content and order of the responses. Pure:
+//! requests, resources and the time go in, responses come out.
 //!
-//! - At most one response per resource type is outstanding. The next one contains all changes made in
-//!   the meantime, so a slow Envoy needs memory only for the changes that it has not received.
-//! - Resources are sent in the order of their dependencies. A listener waits for its clusters and their
-//!   endpoints. A cluster is removed after its listener. A listener that is replaced by another one on
-//!   the same port is removed together with the arrival of the new one. No change waits for an answer
-//!   for longer than [`WAIT_MAX`].
-//! - After a rejection, the changes of the response are sent again in parts until each rejected
-//!   resource is identified. Rejected resources are omitted, or keep their previous version, until they
-//!   change. They do not block other resources.
-//! - A listener that the client has from the agent of an earlier release keeps that [form](ListenerForm), since Envoy would
-//!   close its connections. In state of the world, one version covers all listeners. So such a client also gets its new
-//!   listeners without HTTP/1.0 until it restarts: the next agent could not tell which listener has which form.
+//! - At most one response per resource type is outstanding. The next one contains all changes made
+//!   in the meantime, so a slow Envoy needs memory only for the changes that it has not received.
+//! - Resources are sent in dependency order. A listener waits for its clusters and their endpoints.
+//!   A cluster is removed after its listener. A listener that is replaced by another on the same
+//!   port is removed in the response that adds the new one. No change waits for an ACK for longer
+//!   than [`WAIT_MAX`].
+//! - After a NACK, the response's changes are resent in parts until each rejected resource is
+//!   identified. Rejected resources are omitted, or keep their previous version, until they change.
+//!   They do not block other resources.
+//! - A listener that the client got from an earlier release keeps that [encoding](ListenerForm),
+//!   since Envoy would otherwise close its connections. In state of the world, one version covers
+//!   all listeners. So such a client also gets new listeners without HTTP/1.0 until it restarts:
+//!   the next agent could not tell which listener has which encoding.
 //!
 //! Sources: Envoy's "xDS REST and gRPC protocol"; measurements with Envoy 1.40.
 
@@ -35,7 +36,7 @@ use super::{
 
 /// Suffix of the state-of-the-world version of listeners in [`ListenerForm::Current`].
 const CURRENT_FORM_SUFFIX: &str = "-2";
-/// Length of a version without that suffix.
+/// Length of a version hash, without [`CURRENT_FORM_SUFFIX`].
 const HASH_DIGITS: usize = 16;
 /// Maximum length of an Envoy's error message, in bytes.
 const MESSAGE_BYTES_MAX: usize = 1024;
@@ -54,7 +55,7 @@ pub enum Protocol {
 /// A client's request for one resource type.
 #[derive(Debug, Clone, Default)]
 pub struct Request {
-    /// Nonce of the response that it answers; empty if there is none.
+    /// Nonce of the response that this request ACKs or NACKs; empty if there is none.
     pub nonce: String,
     /// Error message, if the client rejects that response.
     pub error: Option<String>,
@@ -73,9 +74,10 @@ pub struct Request {
 pub struct Response {
     /// Resource type.
     pub kind: Kind,
-    /// Nonce, which the client repeats in its answer.
+    /// Nonce, which the client echoes in its ACK or NACK.
     pub nonce: String,
-    /// Hash of the names and versions of all resources that the client then has; state of the world.
+    /// State of the world only: hash of the names and versions of all resources that the client has
+    /// after applying this response.
     pub version: String,
     /// All resources in state of the world, except for endpoints; otherwise the changed ones.
     pub resources: Vec<Arc<Resource>>,
@@ -100,7 +102,7 @@ pub struct Rejection {
 #[derive(Debug)]
 pub struct Subscription {
     protocol: Protocol,
-    /// `None` until routing begins. No responses are sent before.
+    /// The resources to serve; `None` until routing begins. No responses are sent before that.
     resources: Option<Arc<Resources>>,
     kinds: [KindState; 3],
     nonces: u64,
@@ -112,9 +114,9 @@ pub struct Subscription {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum SendDecision {
     Open,
-    /// After another response has been answered.
+    /// Wait until the client has acknowledged a response that this change depends on.
     Later,
-    /// Not while a dependency is rejected.
+    /// Do not send, because the client has rejected a dependency.
     Shut,
 }
 
@@ -130,14 +132,14 @@ impl Subscription {
         }
     }
 
-    /// Whether all responses are answered and no changes are left to send.
+    /// Whether the client has ACKed or NACKed all responses, and no changes are left to send.
     pub fn is_settled(&self) -> bool {
         let is_settled = |state: &KindState| state.pending.is_none() && state.dirty.is_empty();
         self.kinds.iter().all(is_settled)
     }
 
-    /// Returns the number of the resources that the client has accepted or rejected; `None` while it lacks some, or has
-    /// not subscribed yet.
+    /// Returns the [`Resources::number`] that the client has fully accepted or rejected; `None`
+    /// while changes are outstanding, or before it has subscribed.
     pub fn settled_at(&self) -> Option<u64> {
         let resources = self.resources.as_ref()?;
         let is_subscribed = |kind: Kind| self.kinds[kind.index()].is_subscribed;
@@ -173,7 +175,8 @@ impl Subscription {
         }
     }
 
-    /// Processes a request for a resource type. Returns whether it accepts the outstanding response, if it answers that.
+    /// Processes a request for a resource type. Returns `Some(true)` if it ACKs the outstanding
+    /// response, `Some(false)` if it NACKs it, and otherwise `None`.
     pub fn request(&mut self, kind: Kind, request: Request, now: Instant) -> Option<bool> {
         let state = &mut self.kinds[kind.index()];
         let answered = state
@@ -200,10 +203,11 @@ impl Subscription {
         Kind::ALL.into_iter().find_map(|kind| self.next(kind, now))
     }
 
-    /// Returns the time of the next [`Self::poll`] without another event, after it has returned `None`.
+    /// Returns when to call [`Self::poll`] again if no other event occurs. Valid after `poll` has
+    /// returned `None`.
     pub fn deadline(&self) -> Option<Instant> {
         let kinds = self.kinds.iter();
-        // Names that were due at the last poll wait for another event.
+        // Skip deadlines that had passed at the last poll: those names now wait for an event.
         let deadlines = kinds.flat_map(KindState::deadlines);
         deadlines.filter(|due| Some(*due) > self.polled).min()
     }
@@ -226,8 +230,9 @@ impl Subscription {
             if changes.is_empty() && !state.awaits_response {
                 return None;
             }
-            // A starting Envoy treats the first response as complete. In state of the world, an Envoy
-            // with resources from an earlier stream would lose those that still wait.
+            // Hold back an incomplete first response, as a starting Envoy treats it as complete. In
+            // state of the world, an Envoy with resources from an earlier stream would lose those
+            // that are still waiting.
             if !state.is_answered && state.client.is_empty() && some_wait {
                 state
                     .dirty
@@ -246,7 +251,8 @@ impl Subscription {
         }
     }
 
-    /// Envoy waits for the endpoints of a cluster that is sent again, even if they have not changed.
+    /// Marks the endpoints of resent clusters for resending, because Envoy waits for them even if
+    /// they have not changed.
     fn renew_endpoints(&mut self, changes: &[ResourceChange]) {
         let [clusters, endpoints, _] = &mut self.kinds;
         for (name, resource) in changes {
@@ -272,8 +278,8 @@ impl Subscription {
         }
     }
 
-    /// Returns the changes that may be sent now, of `trial` or of all names, and whether others wait.
-    /// Removals are included even with `trial`.
+    /// Returns the changes that may be sent now, and whether others are still waiting. With
+    /// `trial`, only those names are considered, plus all removals.
     fn due(
         &mut self,
         kind: Kind,

@@ -35,7 +35,8 @@ const RESPONSE_BYTES_MAX: usize = 32 << 20;
 /// Sum of the response time histogram, in milliseconds.
 const RESPONSE_TIME_METRIC: &str = "envoy_cluster_upstream_rq_time_sum";
 
-/// Administration interface of an Envoy on this host, whichever API gives it its routes.
+/// Client for the admin interface of an Envoy on this host, whichever discovery API configures that
+/// Envoy.
 #[derive(Debug)]
 pub struct Admin {
     /// `host:port`; `None` if there is no such interface.
@@ -113,7 +114,8 @@ impl Counters for Admin {
         Box::pin(async move {
             let (stats, clusters) = tokio::join!(self.read_stats(), self.read_clusters());
             let stats = stats?;
-            // The list of endpoints is far longer than the statistics, which are of use without it.
+            // Tolerate a failure of `/clusters`: it is far larger than `/stats`, which is useful on
+            // its own.
             let endpoints = clusters.ok().map(|clusters| clusters.endpoints());
             let outcomes = endpoints
                 .map(|endpoints| lock(&self.last_endpoints).advance(endpoints, reading.routes));
@@ -222,7 +224,8 @@ impl Clusters {
     }
 }
 
-/// Returns `None` for an endpoint without an IP address, such as a pipe.
+/// Converts Envoy's counters for one endpoint; `None` if it has no IP address, as with a Unix
+/// socket.
 fn endpoint(host: &Host, is_tcp: bool) -> Option<EndpointTraffic> {
     let at = host.address.socket_address.as_ref()?;
     let [total, open, failed] = if is_tcp {

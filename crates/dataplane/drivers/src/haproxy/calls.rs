@@ -1,10 +1,12 @@
-//! Calls that HAProxy has counted, by service.
+//! Per-service call counts from HAProxy's statistics.
 //!
-//! A backend counts each request or connection once, whatever its retries, and also its own 503. The counters belong to
-//! one process: a new one begins at zero, and the last calls of its predecessor are lost unless they were collected before.
+//! A backend counts each request or connection once, regardless of retries, and includes its own
+//! 503 responses. The counters belong to one process: a new one starts at zero, and its
+//! predecessor's last calls are lost unless they were collected first.
 //!
-//! No counter has the clients that give up. `cli_abrt` also has those that cancel a download; but only for the former does the
-//! backend count a status 4xx that no server has sent.
+//! HAProxy has no counter for requests that the client abandons before the response. `cli_abrt`
+//! also includes cancelled downloads; but only for an abandoned request does the backend count a
+//! 4xx status that no server sent.
 
 use std::{
     collections::{BTreeMap, HashMap, HashSet},
@@ -20,7 +22,7 @@ use proxy::calls::{Calls, InstanceCalls, InstanceName, Readout, Unit, Unseen, in
 /// First version that ends a request when its client closes the connection (`option abortonclose` by default).
 const ABORTS_ON_CLOSE: (u32, u32) = (3, 3);
 
-/// State of the last reading.
+/// Turns HAProxy's cumulative counters into calls since the last reading.
 #[derive(Debug)]
 pub(super) struct Ledger {
     /// Process ID and uptime of the process that was read.
@@ -28,11 +30,11 @@ pub(super) struct Ledger {
     read_at: Instant,
     /// ServicePorts by pool, in runtime mode.
     pub(super) pools: HashMap<String, u16>,
-    /// By the name of the backend, or of a frontend without one.
+    /// The last counters, keyed by backend name, or by frontend name if the port has no backend.
     proxies: HashMap<String, Counts>,
-    /// Calls that no reader has taken yet, by service.
+    /// Calls not yet returned by [`Ledger::take`], by service.
     untaken: BTreeMap<String, Calls>,
-    /// Their total and errors by instance.
+    /// Total and error counts not yet returned by [`Ledger::take`], by instance.
     untaken_instances: BTreeMap<InstanceName, (u64, u64)>,
 }
 
@@ -43,7 +45,7 @@ pub(super) struct Counts {
     unseen: Unseen,
     open: u64,
     figures: Figures,
-    /// By name.
+    /// Each server's instance and counters, keyed by server name.
     servers: HashMap<String, (Option<InstanceName>, Figures)>,
 }
 
@@ -51,10 +53,11 @@ pub(super) struct Counts {
 #[derive(Debug, Clone, Copy, Default)]
 struct Figures {
     total: u64,
-    /// Responses with such a status. Those of a backend include HAProxy's own.
+    /// Responses with a 4xx status; the next field counts 5xx. A backend's counts include HAProxy's
+    /// own responses.
     status_4xx: u64,
     status_5xx: u64,
-    /// Other failures, which have no such status there.
+    /// Other failures, which are not counted as 4xx or 5xx.
     broken: u64,
     client_aborts: u64,
 }
@@ -65,14 +68,15 @@ impl Figures {
         let (total, broken) = match (row.text("svname"), row.text("mode")) {
             ("FRONTEND", "http") => (row.number("req_tot"), 0),
             ("BACKEND", "http") => {
-                // The end of a WebSocket is no error, and a response with a status from 500 is one already.
+                // Count server aborts only for 2xx and 3xx responses: closing a WebSocket is not an
+                // error, and a 5xx response is already counted as one.
                 let successful = row.number("hrsp_2xx") + row.number("hrsp_3xx");
                 let cut_off = row.number("srv_abrt").min(successful);
                 // A request has no status at all if its client gives up while HAProxy tries to connect.
                 (row.number("stot"), cut_off + row.number("hrsp_other"))
             }
             ("FRONTEND" | "BACKEND", _) => (row.number("stot"), failed),
-            // A server counts each attempt.
+            // A server counts each attempt, so subtract retries and redispatches.
             _ => {
                 let repeated = row.number("wretr") + row.number("wredis");
                 (row.number("stot").saturating_sub(repeated), failed)
@@ -120,7 +124,8 @@ impl Counts {
             .saturating_sub(sent_4xx)
             .min(all.client_aborts);
         let errors = all.status_5xx + all.broken + given_up;
-        // The counters of a server may have one failure twice.
+        // A server's counters may count one failure twice, so assign no more errors than the
+        // backend has.
         let mut unassigned = errors.saturating_sub(sent_5xx);
         for (instance, server) in servers {
             let failed = unassigned.min(server.broken + server.client_aborts.min(given_up));
@@ -159,7 +164,8 @@ impl Ledger {
             .is_some_and(|(known, earlier)| known == pid && earlier <= uptime)
     }
 
-    /// Enters a reading that `began` at this time. If it `is_partial`, the other proxies have no service and no new calls.
+    /// Records a reading that started at `began`. If `is_partial`, the proxies that it omits have
+    /// no service and no new calls.
     pub(super) fn enter(
         &mut self,
         process: (u32, Duration),
@@ -168,7 +174,8 @@ impl Ledger {
         is_partial: bool,
     ) {
         let is_same = self.is_of(process);
-        // The counts of an older process, such as a replaced one that still answers, are of any age.
+        // Do not report the counts of an older process, such as a replaced one that still responds:
+        // they may be arbitrarily old.
         let is_recent = is_same || process.1 <= self.read_at.elapsed();
         (self.process, self.read_at) = (Some(process), began);
         if !is_same {
@@ -222,7 +229,7 @@ impl Ledger {
     }
 }
 
-/// Returns the errors that this version cannot see in a backend.
+/// Returns the kinds of errors that this HAProxy version cannot observe in a backend.
 fn unseen(backend: &str, unit: Unit, version: (u32, u32)) -> Unseen {
     let is_grpc_pool = backend
         .strip_prefix('g')
@@ -235,7 +242,8 @@ fn unseen(backend: &str, unit: Unit, version: (u32, u32)) -> Unseen {
     }
 }
 
-/// Returns the counts of the backends in a table. A frontend counts if its port has no backend: it answers by itself.
+/// Parses the counters of the backends in a `show stat` table. A frontend is included if its port
+/// has no backend, as it then responds by itself.
 pub(super) fn parse<'a>(
     table: &str,
     version: (u32, u32),
@@ -324,7 +332,7 @@ stats,BACKEND,0,9,0,http,0,9,";
         assert_eq!(calls, ["db 9 1 8", "vacant 6 6 0", "web 17 3 3"]);
     }
 
-    /// The row is that of HAProxy 3.4.
+    /// The row was recorded from HAProxy 3.4.
     #[test]
     fn client_that_gives_up_during_the_retries_is_an_error() {
         let table = "# pxname,svname,mode,stot,wretr,econ,hrsp_4xx,hrsp_other,cli_abrt\nh0,BACKEND,http,2,2,0,0,2,0";
@@ -335,7 +343,7 @@ stats,BACKEND,0,9,0,http,0,9,";
         assert_eq!((calls[0].total, calls[0].errors), (2, 2));
     }
 
-    /// The rows are those of HAProxy 3.4 after one request.
+    /// The rows were recorded from HAProxy 3.4 after one request.
     #[test]
     fn each_failed_request_is_one_error_of_service_and_instance() {
         let head = "# pxname,svname,mode,addr,stot,wretr,econ,eresp,hrsp_2xx,hrsp_4xx,hrsp_5xx,cli_abrt,srv_abrt";

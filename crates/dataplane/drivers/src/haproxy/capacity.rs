@@ -1,26 +1,29 @@
-//! Connections and threads that fit the limits of the process that runs HAProxy, in both modes.
+//! Computes a `maxconn` and thread count that fit the resource limits of HAProxy's process, in both
+//! modes.
 
 use std::{fs, num::NonZeroUsize};
 
 use rustix::process::{Pid, Resource, getrlimit};
 
-/// The `maxconn` with which HAProxy takes as many connections as its descriptors allow.
+/// The `maxconn` value that lets HAProxy accept as many connections as its descriptor limit allows.
 pub(super) const CONNECTIONS_AUTOMATIC: u64 = 0;
-/// Descriptors that HAProxy needs besides those of listeners and connections, in all and for each thread.
+/// Descriptors that HAProxy needs besides those of listeners and connections: a fixed number, and a
+/// number per thread.
 const DESCRIPTORS_RESERVED: u64 = 256;
 const DESCRIPTORS_PER_THREAD: u64 = 3;
 /// Maximum number of threads of HAProxy, and of thread groups.
 const THREADS_MAX: u64 = 1024;
 const GROUPS_MAX: u64 = 32;
-/// Number of threads that every version keeps in one group. HAProxy 3.4 divides more.
+/// Number of threads that every HAProxy version keeps in one group. HAProxy 3.4 splits more into
+/// several groups.
 const GROUP_THREADS_MAX: u64 = 16;
 
-/// Connections and threads for which the descriptors of a HAProxy suffice.
+/// Connection and thread limits that fit within HAProxy's file descriptor limit.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Capacity {
     /// Maximum number of concurrent connections, or [`CONNECTIONS_AUTOMATIC`].
     pub(super) connections: u64,
-    /// Number of threads, if HAProxy must not choose it.
+    /// Number of threads; `None` lets HAProxy choose.
     pub(super) threads: Option<u64>,
 }
 
@@ -38,29 +41,32 @@ impl ProcessLimits {
     pub(super) fn of(master: Option<Pid>) -> Self {
         let own = || getrlimit(Resource::Nofile).maximum;
         let descriptors = master.and_then(descriptors_of).or_else(own);
-        // HAProxy has a thread for each processor on which it may run, also if a quota gives it less time.
+        // Use the affinity mask: HAProxy starts a thread per allowed CPU, even if a cgroup quota is
+        // lower.
         let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
         let processors = allowed_processors(&status).unwrap_or_else(|| {
             std::thread::available_parallelism().map_or(1, NonZeroUsize::get) as u64
         });
         Self {
-            // At most the default maximum of the Linux kernel, also without a limit.
+            // Cap at the Linux kernel's default maximum, which also stands in for "unlimited".
             descriptors: descriptors.unwrap_or(1 << 20).min(1 << 20),
             processors,
         }
     }
 
-    /// Returns the settings with which HAProxy starts with this number of ports, for `connections` if possible.
+    /// Returns settings with which HAProxy can start with this many ports, allowing `connections`
+    /// if possible.
     ///
-    /// HAProxy refuses to start if its descriptors do not suffice for its `maxconn`. It opens every port once for each thread
-    /// group, and only HAProxy knows its threads and groups: they depend on its version and on settings of the operator. So a
-    /// number is set only if it fits in any case.
+    /// HAProxy refuses to start if its descriptors do not suffice for its `maxconn`. It opens every
+    /// port once per thread group, and only HAProxy knows its threads and groups: they depend on
+    /// its version and on the operator's settings. So `maxconn` is set only if it fits in the worst
+    /// case.
     pub(super) fn capacity(self, ports: u64, connections: u64) -> Capacity {
         let needed =
             |threads: u64| ports * threads.min(GROUPS_MAX) + DESCRIPTORS_PER_THREAD * threads;
         let always_fits =
             DESCRIPTORS_RESERVED + needed(THREADS_MAX) + 2 * connections <= self.descriptors;
-        // At least half of the descriptors are for connections.
+        // Reserve at least half of the descriptors for connections.
         let needs_one_group = needed(self.processors) > self.descriptors / 2;
         Capacity {
             connections: if always_fits {

@@ -1,8 +1,8 @@
-//! Commands that run HAProxy, and the reasons in their output.
+//! Runs HAProxy commands, and extracts failure reasons from their output.
 //!
-//! Built-in commands run HAProxy's program directly. Configured ones run in a shell, as in Go Sidecar.
-//! Each command has its own process group, so that a HAProxy that stops its group stops no other
-//! process. After a timeout, the command is killed with all its children.
+//! Built-in commands run the HAProxy binary directly. Configured ones run in a shell, as in Go
+//! Sidecar. Each command has its own process group, so that a HAProxy that signals its group hits
+//! no other process. After a timeout, the command is killed with all its children.
 
 use std::{fs, path::Path, time::Duration};
 
@@ -12,17 +12,17 @@ use super::{HaproxyMode, error::HaproxyError, process::Process};
 
 /// Timeout for a command. A configuration of ten thousand servers loads in a few seconds.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(30);
-/// Shell of Go Sidecar, and the one that every system has.
+/// Shells to try: the one that Go Sidecar uses, then the one that every system has.
 const SHELLS: [&str; 2] = ["/bin/bash", "/bin/sh"];
-/// Timeout for the version. A script around HAProxy may not know the option.
+/// Timeout for `haproxy -v`. A wrapper script may not support that option.
 const VERSION_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum length of HAProxy's messages in an error, in characters.
 const REASON_CHARS_MAX: usize = 400;
-/// Output of the daemon in runtime mode.
+/// File that receives the daemon's output in runtime mode.
 const LOG_FILE: &str = "haproxy.log";
 
 impl Process {
-    /// Returns the version of the program, as a number and as text; `None` if it prints none.
+    /// Returns HAProxy's version, as (major, minor) and as text; `None` if the binary prints none.
     pub(super) async fn version(&self) -> Option<((u32, u32), String)> {
         let line = [self.config.binary.clone(), "-v".to_owned()];
         let output = command::run(&line, VERSION_TIMEOUT, &self.orphans)
@@ -89,15 +89,17 @@ impl Process {
         self.reason(&String::from_utf8_lossy(&log))
     }
 
-    /// Reduces output to HAProxy's alerts, if it has any, and adds a remedy. Without time stamps and process IDs, a
-    /// repeated failure has the same text.
+    /// Extracts the failure reason from HAProxy's output: only the alerts, if there are any, plus a
+    /// remedy for descriptor limits. Timestamps and PIDs are removed, so that a repeated failure
+    /// has the same text.
     pub(super) fn reason(&self, output: &str) -> String {
         let has_alerts = output.contains("[ALERT]");
         let messages: Vec<_> = output
             .lines()
             .filter(|line| !has_alerts || line.contains("[ALERT]"))
             .map(|line| line.split_once(") : ").map_or(line, |(_, message)| message))
-            // The master's report about its worker, after the worker's own.
+            // Skip the master's report of its worker's exit, which follows the worker's own
+            // message.
             .filter(|line| !(line.starts_with("Process ") && line.contains(" exited with code ")))
             .collect();
         let reason: String = messages.join("; ").chars().take(REASON_CHARS_MAX).collect();
@@ -112,7 +114,8 @@ impl Process {
         )
     }
 
-    /// Returns a configured command with `file` in place of the configuration file; `None` if it does not name that.
+    /// Returns a configured command with `file` in place of the configuration file's path; `None`
+    /// if the command does not contain that path.
     pub(super) fn with_file(&self, command: &str, file: &Path) -> Option<String> {
         let configured = self.config.config_file.to_string_lossy();
         with_other_path(command, &configured, &file.to_string_lossy())

@@ -1,9 +1,10 @@
-//! Configuration file on disk: replaced atomically, and restored if its successor fails.
+//! HAProxy's configuration file on disk: replaced atomically, and rolled back if the new version
+//! fails.
 //!
-//! New text is first written to a temporary file in the same directory. On installation the previous,
-//! working file is kept as a backup until HAProxy runs the new one. After any failure, including a
-//! crash of the agent, the file's name refers to a configuration that HAProxy has accepted, or the next
-//! start restores one.
+//! New text is first written to a temporary file in the same directory. On installation the
+//! previous, working file is kept as a backup until HAProxy runs the new one. After any failure,
+//! including a crash of the agent, the path refers to a configuration that HAProxy has accepted, or
+//! the next start restores one.
 
 use std::{
     ffi::OsString,
@@ -16,7 +17,7 @@ use sys::files::draft::{DEFAULT_MODE, Draft, sync_directory_of};
 
 use super::error::HaproxyError;
 
-/// Paths of the configuration file, its successor and its backup.
+/// Paths of the configuration file, of the draft of its next version, and of its backup.
 #[derive(Debug, Clone)]
 pub(super) struct ConfigFile {
     path: PathBuf,
@@ -52,11 +53,11 @@ impl ConfigFile {
         String::from_utf8_lossy(&bytes).into_owned()
     }
 
-    /// Writes the successor beside the file, with the file's owner and permissions, and syncs it to
+    /// Writes a draft next to the file, with the file's owner and permissions, and syncs it to
     /// disk.
     ///
     /// # Errors
-    /// When a file system operation fails. No file is left behind.
+    /// If a file system operation fails. No file is left behind.
     pub(super) fn write(&self, text: &str) -> Result<Draft, HaproxyError> {
         let write = || -> io::Result<Draft> {
             let mut draft = Draft::create(self.fresh.clone(), DEFAULT_MODE)?;
@@ -71,10 +72,10 @@ impl ConfigFile {
         write().map_err(|cause| error("write", &self.fresh, &cause))
     }
 
-    /// Installs the successor and keeps a backup of the replaced file.
+    /// Installs the draft and keeps a backup of the replaced file.
     ///
     /// # Errors
-    /// When a file system operation fails. The file is then unchanged.
+    /// If a file system operation fails. The file is then unchanged.
     pub(super) fn install(&self, draft: Draft) -> Result<(), HaproxyError> {
         if self.path.exists() {
             let kept = self.fresh.with_extension("sidecar-copy");

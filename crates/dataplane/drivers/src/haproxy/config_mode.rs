@@ -1,13 +1,15 @@
-//! Classic mode: a configuration file rendered from a template, and a HAProxy reload for every change.
+//! Classic mode: a configuration file rendered from a template, and a HAProxy reload for every
+//! change.
 //!
-//! The steps are: render, compare, write a temporary file, verify, install, reload. A failed step leaves the file and
-//! HAProxy unchanged. The first change is applied at once. Later ones wait for the hold-down and are then applied
-//! together. A HAProxy that has died is started again.
+//! The steps are: render, compare, write a temporary file, verify, install, reload. A failed step
+//! leaves the file and HAProxy unchanged. The first change is applied at once. Later ones wait for
+//! the hold-down and are then applied together. A HAProxy that has died is restarted.
 //!
-//! Near instances that return regain their share in one step.
+//! Nearby instances that recover get their full weight at once, without a ramp-up.
 //!
-//! With the built-in template, an instance that does not read for 25 s counts as lost, like one whose host is dead. Idle
-//! connections to a dead host stay open with HAProxy 2.2 or custom commands.
+//! With the built-in template, an instance that does not read for 25 s counts as lost, like one
+//! whose host is dead. Idle connections to a dead host stay open with HAProxy 2.2 or custom
+//! commands.
 
 use std::{fmt::Display, path::Path, time::SystemTime};
 
@@ -30,10 +32,10 @@ use super::{
     without_itself,
 };
 
-/// Maximum number of concurrent connections in the built-in template, and its ports for statistics.
+/// The built-in template's `maxconn`, and the number of ports that it opens for statistics.
 const CONNECTIONS_MAX: u64 = 4096;
 const STATISTICS_PORTS: usize = 1;
-/// Oldest version with times of TCP keep-alive in its configuration.
+/// Oldest HAProxy version that can configure TCP keepalive times.
 const KEEPALIVE_TIMES_VERSION: (u32, u32) = (2, 3);
 
 /// State of classic mode.
@@ -41,9 +43,9 @@ const KEEPALIVE_TIMES_VERSION: (u32, u32) = (2, 3);
 pub(super) struct ClassicMode {
     /// Configuration that HAProxy runs, rendered with a fixed time for comparison.
     applied: Option<String>,
-    /// Whether that configuration follows from the newest view and template.
+    /// Whether the applied configuration reflects the newest view and template.
     is_current: bool,
-    /// Stamp of the template file at the last check.
+    /// Metadata of the template file at the last check, to detect changes.
     template: Option<FileStamp>,
     omissions: Reporter,
     has_keepalive_times: bool,
@@ -74,7 +76,8 @@ impl ClassicMode {
         if self.applied.is_none() {
             self.prepare(&haproxy.process).await;
         }
-        // A reload for each step of returning near instances would cost more than it spares them.
+        // Skip the ramp-up of recovering nearby instances: a reload for each step would cost more
+        // than it helps.
         let routes = without_itself(&view.routes.with_final_weights(), haproxy.bind);
         let catalog = TemplateCatalog::of(&view.catalog, &routes);
         self.report_omissions(&catalog);
@@ -95,14 +98,15 @@ impl ClassicMode {
         if ConfigFile::new(&config.config_file).restore() {
             info!("reverted an unconfirmed configuration of an earlier run");
         }
-        // Configured commands may run another HAProxy.
+        // Check the version only with the built-in commands, as configured ones may run another
+        // binary.
         if config.reload_command.is_none() && config.verify_command.is_none() {
             let version = process.version().await.map(|(number, _)| number);
             self.has_keepalive_times = version >= Some(KEEPALIVE_TIMES_VERSION);
         }
     }
 
-    /// Renders the configuration, and reloads HAProxy unless it runs the same.
+    /// Renders the configuration, and reloads HAProxy unless it already runs that configuration.
     async fn load(
         &mut self,
         haproxy: &mut Haproxy,
@@ -131,7 +135,7 @@ impl ClassicMode {
             return Ok(());
         }
         let mut content = render(SystemTime::now().into())?;
-        // HAProxy rejects a file whose last line has no end.
+        // HAProxy rejects a file without a final newline.
         if !content.ends_with('\n') {
             content.push('\n');
         }
@@ -192,7 +196,7 @@ async fn install(
         verify().await?;
         block_in_place(|| file.install(draft))?;
     } else {
-        // This command finds the configuration only in its place.
+        // The verify command does not name the file, so it can only check the installed one.
         block_in_place(|| file.install(draft))?;
         verify().await?;
     }
@@ -209,7 +213,8 @@ async fn install(
     process.start(&[]).await.map_err(in_step("reload"))
 }
 
-/// Connections and threads of a HAProxy that this agent starts. The limits of others are unknown.
+/// Returns the connection and thread limits. They are computed only if this agent starts HAProxy;
+/// with a custom reload command the process limits are unknown.
 fn capacity(config: &HaproxyConfig, catalog: &TemplateCatalog) -> Capacity {
     if config.reload_command.is_some() {
         return Capacity {

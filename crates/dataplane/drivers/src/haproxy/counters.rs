@@ -23,7 +23,7 @@ use proxy::{
     traffic::Traffic,
 };
 
-/// Timeout of a reading, and of one that delays a reload.
+/// Timeouts for reading the counters: normally, and when the reading delays a reload.
 const READ_TIMEOUT: Duration = Duration::from_secs(2);
 const RELOAD_DELAY_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of pools that are read one by one. HAProxy 2.6 needs 0.16 ms for each, and 12 ms for all of the default
@@ -77,12 +77,12 @@ impl HaproxyCounters {
         }
     }
 
-    /// Saves the calls of a process that is about to be replaced, if they have a reader.
+    /// Saves the call counts of a process that is about to be replaced, if anyone reads them.
     pub(super) async fn collect(&self, routes: &Routes) {
         let collecting = async {
             let ledger = &mut *self.ledger.lock().await;
             if ledger.has_reader() {
-                // The next reader learns of a lasting error.
+                // Ignore the error: if it persists, the next regular reading reports it.
                 let _ = self.read_calls(ledger, routes).await;
             }
         };
@@ -110,7 +110,8 @@ impl HaproxyCounters {
         Ok(())
     }
 
-    /// Changes the ledger only after the last response, so it can be cancelled.
+    /// Reads the call counters into `ledger`. Cancel safe, as it changes the ledger only after the
+    /// last response.
     async fn read_calls(&self, ledger: &mut Ledger, routes: &Routes) -> Result<(), SocketError> {
         let began = Instant::now();
         let mut session = AdminSession::open(&self.socket).await?;

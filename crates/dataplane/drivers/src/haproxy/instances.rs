@@ -1,16 +1,16 @@
-//! Instances that templates see: the catalog combined with the routes.
+//! The instances that templates see: the catalog combined with the routes.
 //!
-//! Routes alone decide the destination of a ServicePort. Templates add one restriction: they iterate
-//! over the instances of a service once for all its ports, so an instance can be listed only if it
-//! serves exactly the ports of its service. For the same reason, an instance in reserve is left out only
-//! if it is in reserve at all ports, and another instance is listed.
+//! Routes alone decide the destination of a ServicePort. Templates add one restriction: they
+//! iterate over the instances of a service once for all its ports, so an instance can be listed
+//! only if it serves exactly the ports of its service. For the same reason, a reserve (failover)
+//! instance is left out only if it is a reserve at all ports, and another instance is listed.
 //!
-//! Templates print fields unmodified, and fields come from the network. This module is the last place
-//! before they become part of a configuration file. It replaces every character that HAProxy would not
-//! take for part of a word with a hyphen, as `sanitizeName` does.
+//! Templates print fields unescaped, and fields come from the network. This module is the last step
+//! before they become part of a configuration file. It replaces every character that HAProxy would
+//! not treat as part of a single token with a hyphen, as `sanitizeName` does.
 //!
-//! If a port has several addresses, the first is used. Instances that share an address remain separate servers. Runtime mode
-//! and other data planes merge them and use the largest weight.
+//! If a port has several addresses, the first is used. Instances that share an address remain
+//! separate servers. Runtime mode and other data planes merge them and use the largest weight.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -28,9 +28,9 @@ use routes::Routes;
 pub(super) struct TemplateCatalog {
     /// Services by name, each with at least one instance.
     pub(super) services: BTreeMap<String, TemplateService>,
-    /// Owner of each vacant ServicePort, with sanitized text.
+    /// Sanitized name of the service that owns each ServicePort without a healthy instance.
     pub(super) vacant: BTreeMap<u16, String>,
-    /// Alive instances with ports that templates do not see.
+    /// Live instances that have ports but are hidden from templates.
     pub(super) omitted: Vec<OmittedInstance>,
 }
 
@@ -41,7 +41,7 @@ pub(super) struct TemplateService {
     pub(super) mode: ProxyMode,
     /// Real port of the first instance by ServicePort; empty for a service that is not proxied.
     pub(super) ports: BTreeMap<u16, u16>,
-    /// Ordered by host and ID, never empty.
+    /// The service's instances, ordered by host and ID. Never empty.
     pub(super) instances: Vec<TemplateInstance>,
 }
 
@@ -108,7 +108,8 @@ impl fmt::Display for OmissionReason {
 struct RoutedInstance {
     /// The first address for each ServicePort.
     addresses: BTreeMap<u16, SocketAddr>,
-    /// Weight at the first port where the instance gets requests; `None` if it is only in reserve.
+    /// Weight at the first port where the instance gets requests; `None` if it is only a reserve
+    /// for failover.
     weight: Option<u8>,
 }
 
@@ -247,7 +248,8 @@ fn find<'r>(routed: &'r Routed<'r>, record: &'r Service) -> &'r RoutedInstance {
     routed.get(&instance).unwrap_or(&NONE)
 }
 
-/// Returns the record with text that stays one word anywhere in a template.
+/// Returns the record with each text field sanitized, so that it stays a single token anywhere in a
+/// template.
 fn sanitized_record(record: &Service) -> Service {
     let mut record = record.clone();
     record.name = harmless(&record.name);

@@ -1,19 +1,21 @@
-//! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls it.
+//! HAProxy data plane: a HAProxy on this host serves every ServicePort, and this module controls
+//! it.
 //!
-//! `plane`, `reconciliation`, `process`, `signals`, `capacity`, `socket`, `command` and `error` serve both modes, which differ in how a
-//! change reaches HAProxy:
-//! - `config_mode`: a configuration file rendered from a template (Go's template language, Go Sidecar's
-//!   functions), verified, installed and applied by a reload;
+//! `plane`, `reconciliation`, `process`, `signals`, `capacity`, `socket`, `command` and `error`
+//! serve both modes, which differ in how a change reaches HAProxy:
+//! - `config_mode`: a configuration file rendered from a template (Go's template language, Go
+//!   Sidecar's functions), verified, installed and applied by a reload;
 //! - `runtime`: a fixed configuration, and changes over the admin socket.
 //!
 //! `traffic` and `calls` read its counters, which `stat` parses.
 //!
-//! HAProxy is a separate process that outlives the agent. The agent changes nothing before the first
-//! routes are decided, and removes nothing when it ends. Only if the agent leaves the cluster does a
-//! HAProxy in runtime mode, or one in a container that ends with the agent, finish its connections and exit as well. An agent with
-//! another data plane ends it (`succession`).
+//! HAProxy is a separate process that outlives the agent. The agent changes nothing before the
+//! first routes are decided, and removes nothing when it exits. Only if the agent leaves the
+//! cluster does HAProxy drain its connections and exit too, provided that it is in runtime mode, or
+//! in a container that stops with the agent. An agent with another data plane stops it
+//! (`succession`).
 //!
-//! HAProxy's own state is the truth, and an invalid file is never put in place.
+//! HAProxy's own state is the source of truth, and an invalid file is never installed.
 
 mod calls;
 mod capacity;
@@ -115,7 +117,7 @@ mod tests {
         let bind = "192.168.168.168".parse().expect("an address");
         assert_eq!(without_itself(&own, bind), left);
         assert_eq!(without_itself(&left, bind), left);
-        // Without it, the reserve serves.
+        // Once the self-referencing endpoint is removed, the reserve takes over.
         let mut own = routes(&[(80, &["192.168.168.168:80", "10.0.0.1:80"])]);
         let mut route = (*own.by_port[&80]).clone();
         route.reserve = route.endpoints.split_off(1);

@@ -21,9 +21,10 @@ use sys::backoff::Backoff;
 
 /// Interval between searches for a syslog receiver.
 const SYSLOG_INTERVAL: Duration = Duration::from_secs(5);
-/// Maximum pause before a failed step of classic mode is retried. Each attempt runs commands.
+/// Maximum backoff before a failed step of classic mode is retried. Each attempt runs commands.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(30);
-/// Time for HAProxy's connections to finish when its container stops, as for those of the built-in proxy.
+/// Time for HAProxy's connections to drain when its container stops, the same as for the built-in
+/// proxy.
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(5);
 const DRAIN_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -124,7 +125,7 @@ impl Plane for HaproxyPlane {
     async fn apply(&mut self, view: &Arc<View>) -> NextCheck {
         let is_same = |old: Arc<View>| match self.mode {
             _ if !Arc::ptr_eq(&old.routes, &view.routes) => false,
-            // Templates see the records, too.
+            // Templates also use the catalog records, so any change to those counts.
             Mode::Classic(_) => old.catalog.changes == view.catalog.changes,
             Mode::Runtime(_) => needed_by_containers(&old) == needed_by_containers(view),
         };
@@ -140,8 +141,9 @@ impl Plane for HaproxyPlane {
 
     async fn end(self, leaving: bool) {
         let process = &self.haproxy.process;
-        // The exit of a container's first process kills all others. Under a supervisor, HAProxy outlives the agent as on a host.
-        // A configured command may have started it elsewhere.
+        // If the agent is PID 1 of a container, its exit kills HAProxy, so drain first. Under a
+        // supervisor, HAProxy outlives the agent as on a host. A configured command may have
+        // started it elsewhere.
         let is_last_chance =
             leaving && std::process::id() == 1 && process.config.reload_command.is_none();
         match self.mode {
@@ -173,7 +175,8 @@ impl Plane for HaproxyPlane {
         let mut schedule = Schedule::default();
         if let Mode::Classic(_) = self.mode {
             schedule.retries = Backoff::new(schedule.interval, RETRY_PAUSE_MAX);
-            // This HAProxy continues without an agent, and keeps the instances of its host.
+            // In classic mode HAProxy keeps running without an agent, so do not remove this host's
+            // instances when the agent leaves.
             schedule.follows_departure = false;
         }
         schedule

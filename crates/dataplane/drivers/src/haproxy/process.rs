@@ -16,7 +16,7 @@ pub(crate) const RUNTIME_FILE: &str = "current/haproxy.cfg";
 /// Maximum length of a pid file, in bytes.
 const PID_FILE_BYTES_MAX: u64 = 64 * 1024;
 
-/// The HAProxy of one configuration.
+/// Finds, verifies and starts the HAProxy processes of one configuration.
 #[derive(Debug, Clone)]
 pub(crate) struct Process {
     pub(crate) config: Arc<HaproxyConfig>,
@@ -26,7 +26,7 @@ pub(crate) struct Process {
 impl Process {
     pub(crate) fn new(mut config: HaproxyConfig) -> Self {
         if config.mode == HaproxyMode::Runtime {
-            // HAProxy has another working directory.
+            // Make the path absolute, as HAProxy has a different working directory.
             config.dir = std::path::absolute(&config.dir).unwrap_or(config.dir);
             config.config_file = RUNTIME_FILE.into();
             config.pid_file = config.dir.join("haproxy.pid");
@@ -38,9 +38,11 @@ impl Process {
         }
     }
 
-    /// Returns the processes of the pid file that run. In runtime mode that is the master.
+    /// Returns the PIDs in the pid file that are running HAProxy processes. In runtime mode that is
+    /// the master.
     ///
-    /// Also passes them to the reaper: a reload overwrites the file, so a later reading could miss a process.
+    /// Also registers them with the reaper: a reload overwrites the file, so a later read could
+    /// miss a process.
     pub(crate) fn pids(&self) -> Vec<Pid> {
         let mut pids = read_pids(&self.config.pid_file);
         pids.retain(|pid| {
@@ -124,7 +126,7 @@ pub(crate) fn read_pids(pid_file: &Path) -> Vec<Pid> {
     content.split_whitespace().filter_map(pid).collect()
 }
 
-/// Returns the command line of a process; empty if it has ended.
+/// Returns the command line of a process; empty if it has exited.
 pub(crate) fn arguments(pid: Pid) -> Vec<String> {
     let line = fs::read_to_string(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     line.split_terminator('\0').map(str::to_owned).collect()
@@ -136,7 +138,8 @@ pub(crate) fn option<'a>(arguments: &'a [String], name: &str) -> Option<&'a Path
     arguments.get(index + 1).map(Path::new)
 }
 
-/// Whether a process has the name of this program, of which the kernel keeps 15 bytes.
+/// Whether a process's name matches the file name of `program`. The kernel keeps only 15 bytes of
+/// it.
 fn has_name(pid: Pid, program: &str) -> bool {
     let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     let program = program.rsplit('/').next().unwrap_or_default();

@@ -19,8 +19,8 @@ pub(super) struct Haproxy {
 /// Scope of a reconciliation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Scope {
-    /// A changed view.
+    /// Apply a changed view.
     Change,
-    /// HAProxy's whole state.
+    /// Check and repair HAProxy's whole state.
     Whole,
 }

@@ -1,8 +1,9 @@
-//! The graceful stop of HAProxy's processes.
+//! Graceful stop of HAProxy's processes.
 //!
-//! HAProxy starts as root, and its workers change to a user of their own. Without the capability `KILL`, root cannot signal
-//! them, so the workers that a reload has replaced would accept connections for ever, with their old routes. Any process may
-//! signal those of its own user. So a thread of this process takes that user, and sends the signal in HAProxy's place.
+//! HAProxy starts as root, and its workers switch to their own user. Without `CAP_KILL`, root
+//! cannot signal them, so the workers replaced by a reload would accept connections for ever, with
+//! their old routes. Any process may signal processes of its own user. So a thread of this process
+//! switches to that user, and sends the signal on HAProxy's behalf.
 
 use std::io;
 
@@ -51,7 +52,7 @@ struct Worker {
 }
 
 impl UnreachableWorkers {
-    /// Finds them among the processes of a pid file and their children.
+    /// Finds such workers among `pids` and their children.
     pub(super) fn of(pids: &[Pid]) -> Self {
         Self(match system::is_root_without_kill() {
             true => system::workers(pids),
@@ -59,7 +60,7 @@ impl UnreachableWorkers {
         })
     }
 
-    /// Makes them close their ports and exit after their last connection.
+    /// Makes the workers close their ports and exit after their last connection.
     pub(super) fn finish(self) {
         for worker in self.0 {
             if let Err(error) = system::finish_as_its_user(&worker) {
@@ -105,13 +106,14 @@ mod system {
 
     pub(super) fn finish_as_its_user(worker: &Worker) -> io::Result<()> {
         let (pid, user) = (worker.pid, Uid::from_raw(worker.user));
-        // In the kernel, each thread has its own user. The real one suffices, and grants no access to files.
+        // In the kernel, each thread has its own user IDs. Changing the real UID suffices, and
+        // grants no access to files.
         let sender = thread::Builder::new().spawn(move || {
             set_thread_res_uid(user, None, None)?;
             kill_process(pid, Signal::USR1)
         })?;
         match sender.join() {
-            // It has exited in the meantime.
+            // ESRCH means that the worker has already exited.
             Ok(Ok(()) | Err(Errno::SRCH)) => Ok(()),
             Ok(Err(error)) => Err(error.into()),
             Err(panic) => std::panic::resume_unwind(panic),

@@ -30,7 +30,7 @@ pub(super) enum SocketError {
     /// The connection ended in the middle of a response.
     #[error("HAProxy's answer to {0:?} ends after {1} bytes, in the middle")]
     Partial(String, usize),
-    /// HAProxy is stopped or overloaded.
+    /// The response timed out: HAProxy is stopped or overloaded.
     #[error("HAProxy has not answered {0:?} within {1:?}")]
     Silent(String, Duration),
     /// The response exceeds the maximum length.

@@ -14,6 +14,7 @@ pub(super) fn has_receiver() -> bool {
     has("/proc/net/udp").unwrap_or(true) || has("/proc/net/udp6").unwrap_or(false)
 }
 
+/// Whether a `/proc/net/udp` table has a socket on port 514 of the loopback or wildcard address.
 /// The second column is the local address and port, in hexadecimal words of the host's byte order.
 fn lists_receiver(table: &str) -> bool {
     let loopback = format!("{:08X}", u32::from_ne_bytes(Ipv4Addr::LOCALHOST.octets()));

@@ -1,8 +1,8 @@
 //! Renders HAProxy's configuration file from a template: Go's `text/template` with the data and
 //! functions of Go Sidecar, so that existing templates give the same text.
 //!
-//! Values in, text out. The time is a parameter: two renderings with the same time differ only if the
-//! services have changed.
+//! Pure. The time is a parameter, so two renderings with the same time differ only if the services
+//! have changed.
 
 use std::{
     collections::BTreeMap,
@@ -24,21 +24,21 @@ pub(super) const BUILT_IN: &str = include_str!("default.cfg.tmpl");
 /// Template data that does not come from the cluster.
 #[derive(Debug, Clone)]
 pub(super) struct TemplateSettings<'a> {
-    /// `bindIP`.
+    /// Result of the template function `bindIP`.
     pub(super) bind: IpAddr,
-    /// `.User`.
+    /// The template's `.User`.
     pub(super) user: &'a str,
-    /// `.Group`.
+    /// The template's `.Group`.
     pub(super) group: &'a str,
     /// Whether `ipFor` returns host names.
     pub(super) use_hostnames: bool,
-    /// `statsSocket`.
+    /// Result of the template function `statsSocket`.
     pub(super) stats_socket: &'a Path,
-    /// `maxConnections` and `maxThreads`.
+    /// Results of the template functions `maxConnections` and `maxThreads`.
     pub(super) capacity: Capacity,
-    /// `hasKeepAliveTimes`.
+    /// Result of the template function `hasKeepAliveTimes`.
     pub(super) has_keepalive_times: bool,
-    /// `hasSyslog`.
+    /// Result of the template function `hasSyslog`.
     pub(super) has_syslog: bool,
 }
 

@@ -1,9 +1,10 @@
-//! Loads the BPF programs, attaches them to a control group, and pins programs and maps in the BPF file system. There
-//! they outlive the agent, and the next one with the same programs finds them.
+//! Loads the BPF programs, attaches them to a cgroup, and pins programs and maps in the BPF file
+//! system. There they outlive the agent, and the next agent with the same programs reuses them.
 //!
-//! `/sys/fs/bpf/sidecar-<network namespace>-<gossip port>/<version>/` has the files of one attachment. Another version
-//! is attached beside the previous one, which stays until the new tables are complete: the first that knows a service
-//! translates it. Both share the map of sockets, so open connections keep their peer address and can still be closed.
+//! `/sys/fs/bpf/sidecar-<network namespace>-<gossip port>/<version>/` holds the pins of one
+//! attachment. A new version is attached alongside the previous one, which stays until the new maps
+//! are complete: the first program that knows a service translates it. Both share the socket map,
+//! so open connections keep their peer address and can still be closed.
 
 use std::{
     fs::{self, File},
@@ -48,28 +49,32 @@ const PROGRAMS: [&str; 9] = [
     "getpeername6",
     "release",
 ];
-/// Locked memory for maps of the full size: 25 MiB, and twice that during an upgrade.
+/// Locked memory limit needed for full-size maps, which take 25 MiB, and twice that during an
+/// upgrade.
 const FULL_MAPS_KIB: u64 = 64 * 1024;
-/// With a lower limit the maps are so many times smaller, and two versions fit into 8 MiB.
+/// With a lower locked memory limit the maps shrink by this factor, so that two versions fit into 8
+/// MiB.
 const SMALL_MAPS_DIVISOR: u32 = 8;
 const BPF_FILE_SYSTEM: &str = "/sys/fs/bpf";
 /// `BPF_FS_MAGIC` and `CGROUP2_SUPER_MAGIC` of `linux/magic.h`.
 const BPF_FILE_SYSTEM_TYPE: u32 = 0xcafe_4a11;
 const CONTROL_GROUP_TYPE: u32 = 0x6367_7270;
 
-/// Attached programs.
+/// One version of the BPF programs, attached to a cgroup and pinned.
 #[derive(Debug)]
 pub(super) struct Attachment {
     /// Directory of this version.
     pub(super) directory: PathBuf,
-    /// Replaced addresses of sockets. The map stays usable after the programs have been detached.
+    /// BPF map with the rewritten addresses of each socket. It stays usable after the programs have
+    /// been detached.
     pub(super) sockets: Arc<MapData>,
-    /// Path and ID of the control group. A group that is made again has another ID, and no programs.
+    /// Path and ID of the cgroup. A re-created cgroup has a new ID, and no programs attached.
     group: (PathBuf, u64),
 }
 
 impl Attachment {
-    /// Attaches the programs, unless an earlier agent has done that. `sockets` is the map of a lost attachment.
+    /// Attaches the programs, unless an earlier agent already has. `sockets` is the socket map to
+    /// reuse from an attachment that was removed externally.
     pub(super) fn new(settings: &Settings, sockets: Option<&MapData>) -> Result<Self, KernelError> {
         let path = control_group(settings)?;
         let group = File::open(&path)?;
@@ -82,14 +87,14 @@ impl Attachment {
         if !is_complete(&directory) {
             let earlier =
                 versions(&directory).find_map(|other| MapData::from_pin(other.join(SOCKETS)).ok());
-            // Remains of an interrupted start.
+            // Remove any leftovers from an interrupted start.
             remove_directory(&directory)?;
             fs::create_dir_all(&directory).map_err(KernelError::of_file_system)?;
             if let Some(sockets) = sockets.or(earlier.as_ref()) {
                 sockets.pin(directory.join(SOCKETS))?;
             }
             attach(&directory, &group, settings.bind).inspect_err(|_| {
-                // The error of the loader is more useful.
+                // Ignore a cleanup failure, since the loader's error is more useful.
                 let _ = remove_directory(&directory);
             })?;
         }
@@ -100,7 +105,8 @@ impl Attachment {
         })
     }
 
-    /// Whether all programs are attached. Another program may have removed them, or their control group.
+    /// Whether all BPF programs are still attached. Another process may have removed them, or their
+    /// cgroup.
     pub(super) fn is_intact(&self) -> bool {
         let (path, id) = &self.group;
         is_complete(&self.directory) && fs::metadata(path).is_ok_and(|group| group.ino() == *id)
@@ -122,7 +128,7 @@ impl Attachment {
 /// The first missing requirement.
 pub fn check_requirements(settings: &Settings) -> Result<(), KernelError> {
     control_group(settings)?;
-    // An agent mounts a missing one.
+    // If the BPF file system is not mounted, the agent will mount it, so there is nothing to check.
     if has_type(Path::new(BPF_FILE_SYSTEM), BPF_FILE_SYSTEM_TYPE) {
         check_write_access()?;
     }
@@ -206,7 +212,7 @@ fn is_complete(directory: &Path) -> bool {
     names.all(|name| directory.join(name).exists())
 }
 
-/// Directories of all versions beside this one.
+/// Lists the pin directories of all versions, which are siblings of `directory`.
 fn versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
     let entries = directory.parent().and_then(|base| fs::read_dir(base).ok());
     let entries = entries.into_iter().flatten().flatten();
@@ -215,7 +221,7 @@ fn versions(directory: &Path) -> impl Iterator<Item = PathBuf> + use<> {
 
 fn attach(directory: &Path, group: &File, bind: IpAddr) -> Result<(), KernelError> {
     for (name, program) in load(bind, Some(directory))?.programs_mut() {
-        // This mode means no flags. Links are always attached beside other programs.
+        // `Single` just means no flags here: BPF links always attach alongside other programs.
         let mode = CgroupAttachMode::Single;
         let link = if let Program::CgroupSock(program) = program {
             let link = program.attach(group, mode)?;
@@ -263,10 +269,10 @@ fn remove_directory(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Directory of one agent.
+/// Returns the directory in which this agent pins all versions of its programs.
 fn base_directory(gossip_port: u16) -> io::Result<PathBuf> {
     let namespace = fs::read_link("/proc/self/ns/net")?;
-    // Like `net:[4026531840]`.
+    // The link's target looks like `net:[4026531840]`.
     let namespace = namespace.to_string_lossy();
     let number: String = namespace.chars().filter(char::is_ascii_digit).collect();
     Ok(Path::new(BPF_FILE_SYSTEM).join(format!("sidecar-{number}-{gossip_port}")))
@@ -283,7 +289,7 @@ fn provide_file_system() -> Result<(), KernelError> {
         .map_err(|error| KernelError::NoBpfFileSystem(error.into()))
 }
 
-/// Makes and removes a directory, because access(2) does not ask AppArmor.
+/// Tests write access by creating and removing a directory, because access(2) ignores AppArmor.
 fn check_write_access() -> Result<(), KernelError> {
     let path = format!("{BPF_FILE_SYSTEM}/sidecar-test-{}", rand::random::<u32>());
     let tested = fs::create_dir(&path).and_then(|()| fs::remove_dir(&path));
@@ -291,11 +297,11 @@ fn check_write_access() -> Result<(), KernelError> {
 }
 
 fn has_type(path: &Path, wanted: u32) -> bool {
-    // The type has another width on some architectures.
+    // Cast, because the width of `f_type` varies between architectures.
     statfs(path).is_ok_and(|status| status.f_type as u32 == wanted)
 }
 
-/// Control group of the clients, if the settings allow the programs.
+/// Validates the settings, and returns the cgroup to attach the programs to.
 fn control_group(settings: &Settings) -> Result<PathBuf, KernelError> {
     if let Some(reason) = eligibility::unusable(settings.bind) {
         return Err(KernelError::Bind(reason));
@@ -307,18 +313,18 @@ fn control_group(settings: &Settings) -> Result<PathBuf, KernelError> {
     Ok(path)
 }
 
-/// Root of the control groups, if it is that of the machine.
+/// Returns the root cgroup, provided that it is the machine's root rather than a container's.
 fn root_group() -> Result<PathBuf, KernelError> {
     let mount_points = sys::process::control_groups::mount_points()?;
     let path = mount_points
         .into_iter()
         .next()
         .ok_or(KernelError::NoControlGroups)?;
-    // Every group but the root has this file.
+    // Every cgroup except the real root has this file.
     if path.join("cgroup.events").exists() {
         return Err(KernelError::OwnControlGroup);
     }
-    // Only the first network namespace of a machine has this setting.
+    // Only the machine's initial network namespace has this sysctl.
     if !Path::new("/proc/sys/net/core/dev_weight").exists() {
         return Err(KernelError::Namespace);
     }

@@ -1,4 +1,4 @@
-//! Routes in the maps of one attachment.
+//! Keeps the BPF maps of one attachment in sync with the routes.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,7 +29,7 @@ use net::{
 use proxy::bpf::KernelError;
 use routes::{PortKey, Route, Routes, View};
 
-/// Attached programs with their routes.
+/// The attached BPF programs, and the routes written to their maps.
 #[derive(Debug)]
 pub(super) struct Balancer {
     settings: Settings,
@@ -45,7 +45,7 @@ pub(super) struct Balancer {
     services: BTreeMap<PortKey, Service>,
     /// Routes in tcp mode that the kernel does not serve, with the reasons.
     ineligible: BTreeMap<PortKey, IneligibleReason>,
-    /// Ports that the next update decides and writes, even if their routes are unchanged.
+    /// Ports that the next update re-evaluates and rewrites, even if their routes are unchanged.
     pending: BTreeSet<PortKey>,
 }
 
@@ -58,8 +58,8 @@ struct Service {
 }
 
 impl Balancer {
-    /// Attaches the programs, and takes over the endpoints and connections of an earlier agent, or those in the `sockets`
-    /// of a lost attachment. Blocks for some milliseconds.
+    /// Attaches the programs, and takes over the endpoints and connections of an earlier agent, or
+    /// those in the `sockets` map of a removed attachment. Blocks for some milliseconds.
     ///
     /// # Errors
     /// The first missing requirement.
@@ -72,7 +72,8 @@ impl Balancer {
         let tables = Tables::open(&attachment.directory)?;
         let mut endpoints = closing::connected(&attachment.sockets);
         endpoints.extend(tables.endpoints());
-        // The first update removes those that still have a route.
+        // Treat all existing endpoints as removed; the first update restores those that still have
+        // a route.
         let mut removed_endpoints = RemovedEndpoints::default();
         removed_endpoints.follow_host(&view.host);
         removed_endpoints.adopt(endpoints, &view.catalog, Instant::now());
@@ -131,7 +132,7 @@ impl Balancer {
         (changes, outcome)
     }
 
-    /// Follows the changes of the host: its addresses, its listening processes and nf_tables.
+    /// Rechecks the host's state: its addresses, its listening processes and nf_tables.
     pub(super) fn check(&mut self) {
         if let Some(own) = own_addresses() {
             self.own = own;
@@ -151,7 +152,7 @@ impl Balancer {
             .collect()
     }
 
-    /// Connections by ServicePort.
+    /// Returns the status of each ServicePort, with connection counts per endpoint.
     pub(super) fn ports(&self, protocol: Protocol) -> BTreeMap<u16, KernelPort> {
         let services = self.services.iter().filter(|(port, _)| port.0 == protocol);
         let ports = services.map(|(port, service)| {
@@ -212,7 +213,8 @@ impl Balancer {
         let is_host_only = route.endpoints.iter().any(|endpoint| {
             let ip = endpoint.address.ip();
             if self.own.contains(&ip) {
-                // A container may have this address, too. The programs can test that only for connections.
+                // A container may have the same address. The BPF programs can detect that only for
+                // TCP, so restrict UDP to the host.
                 port.0 == Protocol::Udp
             } else {
                 endpoint.hostname == hostname && is_behind_bridge(ip)
@@ -243,7 +245,8 @@ impl Balancer {
         }
     }
 
-    /// Includes the lingering endpoints: without any table, the kernel stops translating open connections.
+    /// Updates the masquerade table with the remote endpoints. Includes lingering ones: without any
+    /// NAT table, the kernel stops translating open connections.
     fn update_masquerade(&mut self) {
         let services = self.services.values();
         let serving = services.flat_map(|service| service.turns.addresses());

@@ -1,8 +1,9 @@
-//! Calls that the BPF programs have counted, by control group and ServicePort.
+//! Calls that the BPF programs have counted, by cgroup and ServicePort.
 //!
-//! The counters only grow. An entry without open connections is removed when it has not changed since the last reading,
-//! so that those of ended control groups do not fill the map. Only a call in the microsecond between the look-up and the
-//! removal is lost. The programs see no failures, and no end of a UDP flow.
+//! The counters only grow. An entry without open connections is removed if it has not changed since
+//! the last reading, so that entries of deleted cgroups do not fill the map. Only a call in the
+//! microsecond between the lookup and the removal is lost. The programs see no failures, and no end
+//! of a UDP flow.
 
 use std::{
     collections::HashMap,
@@ -39,14 +40,16 @@ struct Reader {
     /// Calls by endpoint.
     endpoints: Box<dyn Table<EndpointKey, u64>>,
     endpoint_totals: Increase<EndpointKey>,
-    /// Totals of the entries that the last reading has left.
+    /// Each map entry's total at the last reading.
     totals: HashMap<CallKey, u64>,
-    /// Routes of the last reading. They name the last calls to a port that has lost its route.
+    /// The routes at the last reading, used to attribute the last calls to a port that has since
+    /// lost its route.
     routes: Routes,
 }
 
 impl CallCounters {
-    /// Opens the maps that are pinned in `directory`. The calls that they have are of any age, and do not count.
+    /// Opens the maps that are pinned in `directory`. Their existing counts may be arbitrarily old,
+    /// so they only set the baseline.
     pub(super) fn open(directory: &Path) -> Result<Self, MapError> {
         let mut reader = Reader {
             maps: [
@@ -64,7 +67,7 @@ impl CallCounters {
 }
 
 impl Counters for CallCounters {
-    /// Each entry takes two system calls.
+    /// Reads the maps on a blocking thread, as each entry takes two system calls.
     fn take_calls<'a>(&'a self, reading: Reading<'a>) -> BoxFuture<'a, Result<Readout, String>> {
         let (reader, routes) = (self.0.clone(), reading.routes.clone());
         Box::pin(async {
@@ -93,7 +96,8 @@ impl Reader {
                     Protocol::Tcp => total.saturating_sub(closed),
                     Protocol::Udp => 0,
                 };
-                // A program may be about to count in an entry that it has just added.
+                // Keep entries that are new in this reading: a BPF program may be about to
+                // increment one that it has just added.
                 let is_idle = increase == 0 && open == 0 && earlier_totals.contains_key(&key);
                 if is_idle && map.remove(&key).is_ok() {
                     continue;

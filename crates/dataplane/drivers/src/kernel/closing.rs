@@ -1,9 +1,9 @@
-//! Closes connections to dead endpoints: those that the BPF programs have redirected, in every network namespace whose
-//! processes are visible.
+//! Closes connections to dead endpoints: those that the BPF programs have redirected, in every
+//! network namespace whose processes are visible.
 //!
-//! The kernel lists the sockets together with the addresses that the programs have stored at them, and closes one after the
-//! other (`SOCK_DESTROY`). Programs notice it as `ECONNABORTED`. Linux 6.5 could close sockets from a BPF program; this
-//! works with older versions as well.
+//! The kernel lists the sockets together with the addresses that the BPF programs stored in their
+//! socket storage, and closes them one by one (`SOCK_DESTROY`). Applications see `ECONNABORTED`.
+//! Linux 6.5 could close sockets from a BPF program; this method also works with older versions.
 
 use std::{
     collections::BTreeSet,
@@ -48,7 +48,8 @@ pub(super) fn is_supported() -> bool {
     !is_unsupported(&close_own())
 }
 
-/// A kernel that also lacks `CONFIG_INET_DIAG` finds no socket.
+/// Whether the outcome shows that the kernel cannot destroy sockets. `NotFound` counts too, as a
+/// kernel without `CONFIG_INET_DIAG` finds no socket.
 fn is_unsupported(outcome: &Result<(), NetlinkError>) -> bool {
     use io::ErrorKind::{NotFound, Unsupported};
     matches!(outcome, Err(NetlinkError::Refused(error)) if matches!(error.kind(), Unsupported | NotFound))
@@ -65,7 +66,7 @@ pub(super) fn close(dead: &BTreeSet<ServiceEndpoint>, sockets: &MapData) {
             }
         })?;
         for (family, identity) in to_close {
-            // It may be closed already.
+            // Ignore errors: the socket may already be closed.
             closed += usize::from(sock_diag::destroy(family, &identity).is_ok());
         }
         Ok(())
@@ -93,13 +94,13 @@ pub(super) fn connected(sockets: &MapData) -> BTreeSet<ServiceEndpoint> {
 /// Runs `act` in this network namespace, and in all others with a visible process.
 ///
 /// # Errors
-/// That of this namespace.
+/// Only if `act` fails in this namespace; other failures are logged.
 fn in_each_namespace(mut act: impl FnMut() -> io::Result<()>) -> io::Result<()> {
     let outcome = act();
     let inode = |process: &str| Some(fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino());
     let mut seen = BTreeSet::from_iter(inode("thread-self"));
     for process in processes() {
-        // The process may have ended, or belong to another user.
+        // The process may have exited, or belong to another user.
         if let Some(inode) = inode(&process.to_string())
             && seen.insert(inode)
             && let Err(error) = namespace::inside(process, inode, &mut act)

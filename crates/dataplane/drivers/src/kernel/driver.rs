@@ -26,7 +26,8 @@ use routes::View;
 
 /// Interval between counter reads.
 const COUNT_INTERVAL: Duration = Duration::from_secs(5);
-/// Pause after the kernel has refused the programs. Other requirements are cheap to test, and each check does so.
+/// Retry delay after the kernel has rejected the programs. Other requirements are cheap to test, so
+/// every check tests them.
 const LOAD_PAUSE: Duration = Duration::from_secs(30);
 
 /// The kernel data plane.
@@ -36,9 +37,9 @@ pub struct KernelPlane {
     view: Option<Arc<View>>,
     /// `None` while no programs are attached.
     balancer: Option<Balancer>,
-    /// Sockets that the programs of a lost attachment have redirected.
+    /// Socket map of an attachment that was removed externally, kept for the next attachment.
     sockets: Option<Arc<MapData>>,
-    /// Test of hosts without an agent, one at a time.
+    /// The running reachability probe of hosts that have no agent; at most one at a time.
     host_test: JoinSet<BTreeSet<IpAddr>>,
     closing: Option<JoinHandle<()>>,
     attach_due: Instant,
@@ -89,7 +90,7 @@ impl KernelPlane {
             self.attach_due = Instant::now() + LOAD_PAUSE;
         }
         if self.status.state != KernelState::Unusable {
-            // Earlier programs would keep their last endpoints.
+            // Detach the programs of an earlier agent, which would keep using their last endpoints.
             detach(self.settings.gossip_port);
         }
         self.problem = Some(error.problem());
@@ -106,7 +107,7 @@ impl KernelPlane {
         };
     }
 
-    /// Brings the maps to the view, if programs are attached.
+    /// Updates the BPF maps from the view, if programs are attached.
     fn update(&mut self, view: &View) {
         let (Some(balancer), status) = (&mut self.balancer, &mut self.status) else {
             return;
@@ -194,7 +195,8 @@ impl Plane for KernelPlane {
         }
     }
 
-    /// Every view counts as served: a service that the kernel rejects leaves its maps, and reaches the built-in proxy.
+    /// Reports every view as served: a service that the kernel rejects is removed from the maps, so
+    /// its clients reach the built-in proxy.
     fn report(&self) -> Report {
         let served = Served {
             routes: self.view.as_ref().map_or(0, |view| view.routes.number),
@@ -217,7 +219,7 @@ impl Plane for KernelPlane {
         Some(self.balancer.as_ref()?.calls.clone())
     }
 
-    /// The departure of this host is no reason to close connections.
+    /// Ignores this host's departure from the cluster, which is no reason to close connections.
     fn schedule(&self) -> Schedule {
         Schedule {
             follows_departure: false,

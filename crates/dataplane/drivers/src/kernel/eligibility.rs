@@ -11,28 +11,33 @@ use routes::Route;
 /// Reason why the kernel does not serve a route in tcp mode.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
 pub(super) enum IneligibleReason {
-    /// A socket has one address family.
+    /// An endpoint's address family differs from the bind address's, and a socket cannot switch
+    /// families.
     #[error("an endpoint has another address family than the bind address")]
     Family,
-    /// Packets to such an address do not cross the host's boundary.
+    /// An endpoint has a loopback or link-local address, whose packets cannot leave the host.
     #[error("an endpoint has a loopback or link-local address")]
     Scope,
-    /// A connection is translated only once.
+    /// An endpoint is another service at the bind address, but a connection is translated only
+    /// once.
     #[error("an endpoint is another service of this proxy")]
     Chained,
-    /// The kernel has no tunnels, and Docker separates containers of different networks.
+    /// An instance is private: the kernel has no tunnels, and Docker isolates containers on
+    /// different networks.
     #[error("an instance has no published port, or is reached through a tunnel")]
     Private,
-    /// The kernel knows neither clients nor their open connections.
+    /// The service uses a balancing label, but the kernel tracks neither clients nor their open
+    /// connections.
     #[error("the service has the label Sticky, SidecarBackup or OnUnhealthy")]
     Balancing,
-    /// The kernel cannot let clients wait.
+    /// The instances' host does not respond, and the kernel cannot make clients wait for it.
     #[error("the host of its instances does not respond")]
     Silent,
-    /// The agent's own ports must stay reachable.
+    /// The ServicePort is one of the agent's own ports, which must stay reachable.
     #[error("the ServicePort is one of the agent's own")]
     Reserved,
-    /// Usually a port that Docker publishes without its userland proxy. Other containers cannot reach it.
+    /// No process accepts connections at a local endpoint. Usually Docker publishes that port
+    /// without its userland proxy, so other containers cannot reach it.
     #[error(
         "no process accepts connections at an endpoint on this host, so another program may \
          translate its address"

@@ -1,12 +1,13 @@
-//! Source address of redirected connections from containers and other networks behind this host.
+//! Source NAT for redirected connections from containers and other networks behind this host.
 //!
-//! Their packets cross the host, and other hosts may have no route back to such a network. Docker translates the source
-//! of packets that leave its networks; this small table does so for the endpoints on other hosts where nothing else
-//! does. It has no effect on the connections of the host itself and on those that it forwards for other hosts, and is not
-//! made where the host forwards no packets.
+//! Their packets are forwarded by this host, and other hosts may have no route back to such a
+//! network. Docker masquerades packets that leave its own networks; this small nf_tables table does
+//! the same for endpoints on other hosts, where nothing else does. It does not affect the host's
+//! own connections, or those that it forwards for other hosts, and is not created if IP forwarding
+//! is off.
 //!
-//! The table comes and goes with the BPF programs, even without endpoints. An agent that cannot see the BPF file system learns
-//! of leftover programs by it.
+//! The table exists for as long as the BPF programs do, even without endpoints. So an agent that
+//! cannot see the BPF file system can still detect leftover programs.
 
 use std::{
     fs,
@@ -33,7 +34,7 @@ const KINDS: [&[u8; 16]; 2] = [
     b"veth\0\0\0\0\0\0\0\0\0\0\0\0",
 ];
 
-/// The table, with the endpoints that it has.
+/// The nf_tables table that masquerades connections to remote endpoints.
 #[derive(Debug)]
 pub(super) struct Masquerade {
     table: KeptTable,
@@ -49,8 +50,8 @@ impl Masquerade {
         }
     }
 
-    /// Brings the table to these endpoints on other hosts, after a change by another program as well. Errors are only
-    /// logged: most networks do not need this.
+    /// Sets the table's remote endpoints, and repairs changes by other programs. Errors are only
+    /// logged, as most networks do not need masquerading.
     pub(super) fn update(&mut self, endpoints: impl Iterator<Item = SocketAddr>) {
         if !forwards(self.bind) {
             return;
@@ -85,7 +86,7 @@ pub(super) fn name(gossip_port: u16) -> String {
     format!("{}_sources", table_name(gossip_port))
 }
 
-/// Whether the table exists. Without the privilege to read it, it does not.
+/// Whether the table exists. Returns `false` without the privilege to read it.
 pub(super) fn exists(gossip_port: u16) -> bool {
     let rules = Nft::open().and_then(|mut nft| rules(&mut nft, &name(gossip_port)));
     rules.is_ok_and(|rules| !rules.is_empty())
@@ -94,7 +95,7 @@ pub(super) fn exists(gossip_port: u16) -> bool {
 /// Removes the table.
 pub(super) fn remove(gossip_port: u16) {
     if let Err(error) = remove_table(&name(gossip_port)) {
-        // Usually there is none.
+        // Usually the table just does not exist.
         debug!(%error, "no source translation removed");
     }
 }

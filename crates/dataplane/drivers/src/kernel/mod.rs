@@ -1,17 +1,22 @@
-//! Kernel data plane: the kernel leads connections to services in tcp mode, and datagrams, to their endpoints, so that
-//! no process copies a byte of them.
+//! Kernel data plane: the kernel steers connections to `tcp`-mode services, and datagrams, to their
+//! endpoints, so that no process copies their data.
 //!
-//! When a program on this host connects to a service, the BPF programs of `program.c` replace the address by that of an
-//! instance. From then on the connection is a direct one, without any cost per packet.
+//! When a process on this host connects to a service, the BPF programs in `program.c` replace the
+//! address with that of an instance. From then on the connection is direct, without any cost per
+//! packet.
 //!
-//! - `driver`: the data plane; `attachment`: loads the programs, and pins them so that they outlive the agent;
-//! - `balancer`: from routes to `tables`, the maps; with `eligibility` and `round_robin`, which are pure;
-//! - `calls`: reads the numbers of connections by client and service;
-//! - `removed_endpoints`, `host_test` and `closing`: find dead endpoints and close their connections;
-//! - `masquerade`: source address of connections from networks behind this host.
+//! - `driver` is the data plane; `attachment` loads the programs, and pins them so that they
+//!   outlive the agent.
+//! - `balancer` writes routes to the BPF maps in `tables`, using the pure modules `eligibility` and
+//!   `round_robin`.
+//! - `calls` reads the connection counts by client and service.
+//! - `removed_endpoints`, `host_test` and `closing` find dead endpoints and close their
+//!   connections.
+//! - `masquerade` applies source NAT to connections from networks behind this host.
 //!
-//! The built-in proxy has every route as well. It answers clients that the programs do not see or leave alone, and all
-//! clients where the programs cannot be attached. The next agent reads the maps and changes only the differences.
+//! The built-in proxy has every route as well. It serves clients that the programs do not see or do
+//! not redirect, and all clients where the programs cannot be attached. The next agent reads the
+//! maps and changes only the differences.
 //!
 //! Sources: `linux/bpf.h`, `linux/inet_diag.h`; Cilium's `bpf_sock.c`.
 
@@ -49,7 +54,7 @@ pub use proxy::plane::status::kernel::{
     KernelEndpoint, KernelPort, KernelState, KernelStatus, Mechanism,
 };
 
-/// Static settings.
+/// Settings of the kernel data plane, fixed at startup.
 #[derive(Debug, Clone)]
 pub struct Settings {
     /// Address of the services.
@@ -58,6 +63,6 @@ pub struct Settings {
     pub gossip_port: u16,
     /// Ports that are never translated.
     pub reserved_ports: Vec<u16>,
-    /// Control group of the clients; by default all programs of this machine.
+    /// The cgroup whose connections are redirected; by default all processes of this machine.
     pub control_group: Option<PathBuf>,
 }

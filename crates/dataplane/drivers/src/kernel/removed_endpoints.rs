@@ -17,8 +17,8 @@ use routes::PortKey;
 const DEAD_ENDPOINT_TTL: Duration = Duration::from_secs(23 * 3600);
 /// Maximum number of counted dead endpoints. The oldest is evicted first.
 const DEAD_ENDPOINTS_MAX: usize = 8192;
-/// Number of times that the connections to a dead endpoint are closed. A connection that was being opened when the
-/// endpoint died is closed the second time.
+/// How many times the connections to a dead endpoint are closed. The second round catches
+/// connections that were still being opened when the endpoint died.
 const CLOSINGS: u8 = 2;
 
 /// An endpoint with its service.
@@ -32,14 +32,15 @@ pub struct RemovedEndpoints {
     lingering: BTreeMap<ServiceEndpoint, InstanceKey>,
     /// Dead endpoints, with the time of their death.
     dead: BTreeMap<ServiceEndpoint, Instant>,
-    /// Dead endpoints whose connections have to be closed, with the remaining number of times.
+    /// Dead endpoints whose connections still have to be closed, with the number of rounds left.
     closings: HashMap<ServiceEndpoint, u8>,
-    /// The advertised address, by the local ones at which this host has reached it. Kept, as connections outlast a change of the way.
+    /// Maps each local address at which this host has reached its own endpoints to its advertised
+    /// address. Entries are never removed, as connections outlive a change of the local address.
     advertised: HashMap<IpAddr, IpAddr>,
 }
 
 impl RemovedEndpoints {
-    /// Notes the addresses that endpoints have in place of the one in this host's records.
+    /// Records the local addresses that endpoints use in place of this host's advertised address.
     pub(super) fn follow_host(&mut self, host: &LocalHost) {
         let local = host
             .local_ports
@@ -49,14 +50,16 @@ impl RemovedEndpoints {
             .extend(local.filter_map(|ip| Some((*ip, host.address?))));
     }
 
-    /// The addresses that the record of an endpoint may have.
+    /// Returns the addresses under which an endpoint may appear in the catalog: its own, and the
+    /// advertised one.
     fn announced(&self, address: SocketAddr) -> impl Iterator<Item = SocketAddr> + use<> {
         let advertised = self.advertised.get(&address.ip());
         let advertised = advertised.map(|ip| SocketAddr::new(*ip, address.port()));
         [address].into_iter().chain(advertised)
     }
 
-    /// Adds an endpoint that has left its route. It lingers until [`Self::recheck`] finds that `instance` has ended.
+    /// Adds an endpoint that has left its route. It lingers until [`Self::recheck`] finds that
+    /// `instance` is gone.
     pub(super) fn add(&mut self, endpoint: ServiceEndpoint, instance: InstanceKey) {
         self.lingering.insert(endpoint, instance);
     }
@@ -77,7 +80,7 @@ impl RemovedEndpoints {
         }
     }
 
-    /// Removes an endpoint that is in a route. It keeps its remaining connections.
+    /// Stops tracking an endpoint that is back in a route. Its remaining connections stay open.
     pub(super) fn remove(&mut self, endpoint: &ServiceEndpoint) {
         self.lingering.remove(endpoint);
         self.dead.remove(endpoint);
@@ -123,7 +126,8 @@ impl RemovedEndpoints {
         self.lingering.keys().map(|(_, address)| *address)
     }
 
-    /// Hosts of lingering endpoints that have no agent, and whose return is no longer awaited.
+    /// Returns the hosts of lingering endpoints that have no agent, and are no longer expected to
+    /// return.
     pub fn hosts_without_agent(&self, snapshot: &Snapshot) -> BTreeSet<IpAddr> {
         let endpoints = self.lingering.iter();
         let orphaned = endpoints.filter(|(_, (host, _))| {
@@ -154,8 +158,8 @@ fn addresses(service: &Service) -> impl Iterator<Item = SocketAddr> {
     })
 }
 
-/// Whether connections to an endpoint that has left its route continue. No agent announces the end of an instance whose
-/// host has none.
+/// Whether connections to an endpoint that has left its route should stay open. They always do if
+/// its host has no agent, as nothing could then report that the instance has stopped.
 fn holds(snapshot: &Snapshot, (hostname, id): &InstanceKey, address: SocketAddr) -> bool {
     let service = snapshot.service(hostname, id);
     !has_agent(snapshot, hostname)

@@ -1,33 +1,33 @@
-//! Weighted round robin: the endpoints of a service in the order of their turns.
+//! Weighted round robin: expands a service's endpoints into a cycle of slots ("turns").
 //!
-//! The kernel counts the connections of each service and looks the turn up in a map. Unlike random
-//! choice, and as in the other data planes, round robin gives exact shares even with few connections.
-//! Each service has its own counter, so that clients of several services cannot fall into step with a
-//! shared one.
+//! The kernel counts the connections of each service and looks up the slot in a map. Unlike random
+//! choice, and as in the other data planes, round robin gives exact shares even with few
+//! connections. Each service has its own counter, so that clients of several services cannot fall
+//! into lockstep with a shared one.
 
 use std::{collections::BTreeMap, net::SocketAddr};
 
-/// Maximum number of turns per cycle, unless there are more endpoints. Weights that need more are
-/// rounded.
+/// Maximum number of slots per round-robin cycle, unless there are more endpoints. Weights that
+/// need more are rounded.
 const TURNS_MAX: u64 = 1024;
 
-/// Endpoints of a service by turn.
+/// The weighted round-robin cycle of one service.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Turns {
-    /// The endpoints in the order of their turns.
+    /// The endpoint in each slot of the cycle.
     pub(super) order: Vec<SocketAddr>,
-    /// Number of turns of each endpoint: its weight in lowest terms.
+    /// Number of slots of each endpoint: its weight, reduced to lowest terms.
     pub(super) weights: BTreeMap<SocketAddr, u64>,
 }
 
 impl Turns {
-    /// Creates the turns of at least one endpoint, with weights of at least 1.
+    /// Builds the cycle. There must be at least one endpoint, and all weights must be at least 1.
     pub(super) fn new(weights: &BTreeMap<SocketAddr, u8>) -> Self {
         let weights = lowest(weights);
         let mut order: Vec<(u64, SocketAddr)> = weights
             .iter()
             .flat_map(|(address, weight)| {
-                // Spread the turns of each endpoint evenly over the cycle.
+                // Spread the slots of each endpoint evenly over the cycle.
                 (0..*weight).map(move |turn| (((2 * turn + 1) << 32) / weight, *address))
             })
             .collect();
@@ -38,7 +38,7 @@ impl Turns {
         }
     }
 
-    /// The endpoints.
+    /// Returns each endpoint once.
     pub(super) fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.weights.keys().copied()
     }

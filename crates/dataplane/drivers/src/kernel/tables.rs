@@ -1,7 +1,8 @@
-//! Maps of the BPF programs. Their layout is that of `program.c`.
+//! The maps of the BPF programs. Their layout must match `program.c`.
 //!
-//! A service refers to its turns by a generation number. A change writes the turns of a new generation first, and then
-//! the number, so that every connection sees one of both states. Former turns are removed a second later, when no
+//! A service refers to its round-robin slots (the map `turns`) by a generation number. An update
+//! first writes the slots of a new generation, and then the number, so that every connection sees
+//! either the old state or the new one. The old slots are removed a second later, when no BPF
 //! program reads them any more.
 
 use std::{
@@ -30,12 +31,14 @@ pub(super) const CALLS: &str = "calls";
 pub(super) const OVERFLOW_CALLS: &str = "overflow_calls";
 const OPEN_CALLS: &str = "open_calls";
 
-/// Maximum numbers of entries. The kernel takes 16 bytes for each of them at once, and the rest when it is used.
+/// Maximum numbers of map entries. The kernel allocates 16 bytes per entry up front, and the rest
+/// on use.
 const SERVICES_MAX: u32 = 16_384;
 const TURNS_MAX: u32 = 131_072;
 const ENDPOINTS_MAX: u32 = 65_536;
 const CALLS_MAX: u32 = 8192;
-/// Maps with their sizes. Those of socket storage grow with the sockets.
+/// Each map's name and capacity. Socket storage maps have no capacity, as they grow with the
+/// sockets.
 pub(super) const MAPS: [(&str, Option<u32>); 7] = [
     (SERVICES, Some(SERVICES_MAX)),
     (TURNS, Some(TURNS_MAX)),
@@ -46,28 +49,28 @@ pub(super) const MAPS: [(&str, Option<u32>); 7] = [
     (OPEN_CALLS, None),
 ];
 
-/// Time for which former turns stay.
+/// How long the round-robin slots of a replaced generation are kept.
 const FORMER_TTL: Duration = Duration::from_secs(1);
 /// `BPF_ANY` and `BPF_NOEXIST`.
 const ANY: u64 = 0;
 const NO_EXIST: u64 = 1;
 
-/// `struct service_key`.
+/// `struct service_key` in `program.c`.
 type ServiceKey = [u8; 4];
-/// `struct service`.
+/// `struct service` in `program.c`.
 type ServiceValue = [u8; 24];
-/// Offset of its member `is_host_only`.
+/// Offset of `is_host_only` in `struct service`.
 const HOST_ONLY: usize = 16;
-/// `struct turn`.
+/// `struct turn` in `program.c`: the key of one round-robin slot.
 type TurnKey = [u8; 16];
-/// `struct endpoint`.
+/// `struct endpoint` in `program.c`.
 pub(super) type EndpointKey = [u8; 24];
 
-/// A hash map of the kernel.
+/// A BPF hash map. It is a trait so that tests can substitute an in-memory map.
 pub(super) trait Table<K, V>: std::fmt::Debug + Send + Sync {
     fn keys(&self) -> Result<Vec<K>, MapError>;
     fn get(&self, key: &K) -> Result<V, MapError>;
-    /// Fails if the table is full.
+    /// Inserts or updates an entry. Fails if the map is full.
     fn insert(&mut self, key: K, value: V, flags: u64) -> Result<(), MapError>;
     fn remove(&mut self, key: &K) -> Result<(), MapError>;
 }
@@ -98,7 +101,7 @@ pub(super) fn open<K: Pod, V: Pod>(path: PathBuf) -> Result<HashMap<MapData, K, 
     Map::from_map_data(MapData::from_pin(path)?)?.try_into()
 }
 
-/// Tables of one attachment.
+/// The BPF maps of one attachment, with a copy of the services written to them.
 #[derive(Debug)]
 pub(super) struct Tables {
     services: Box<dyn Table<ServiceKey, ServiceValue>>,
@@ -107,7 +110,8 @@ pub(super) struct Tables {
     written: BTreeMap<PortKey, WrittenService>,
     /// Newest generation.
     generation: u64,
-    /// Former turns, with the time of their replacement.
+    /// Replaced generations that await removal: time of replacement, generation, and number of
+    /// slots.
     former: VecDeque<(Instant, u64, usize)>,
 }
 
@@ -172,10 +176,12 @@ impl Tables {
         self.written.len()
     }
 
-    /// Sets the endpoints of a service in the order of their turns; none removes it. Returns whether that is a change.
+    /// Sets a service's endpoints in round-robin order; an empty `order` removes the service.
+    /// Returns whether anything changed.
     ///
     /// # Errors
-    /// If the kernel refuses, for example because a map is full. The service is then not in the tables.
+    /// If the kernel rejects the update, for example because a map is full. The service is then
+    /// absent from the maps.
     pub(super) fn set(
         &mut self,
         port: PortKey,
@@ -195,9 +201,9 @@ impl Tables {
         self.generation += 1;
         let generation = self.generation;
         if let Err(error) = self.write(port, generation, order, is_host_only) {
-            // The previous endpoints are out of date.
+            // Remove the service altogether, as its previous endpoints are out of date.
             self.remove(port)?;
-            // No program has seen these turns.
+            // No BPF program has seen the new slots, so they can be removed at once.
             self.remove_turns(generation, order.len())?;
             self.remove_endpoints(port, order)?;
             return Err(error);
@@ -214,7 +220,7 @@ impl Tables {
         Ok(true)
     }
 
-    /// Writes a service. After an error, the previous turns are still in force.
+    /// Writes a new generation of a service. After an error, the previous one is still in force.
     fn write(
         &mut self,
         port: PortKey,
@@ -252,7 +258,8 @@ impl Tables {
         }
     }
 
-    /// Removes the endpoints that a service no longer has. Programs may still read the turns.
+    /// Removes the endpoints that a service no longer has. Its old slots are only queued for
+    /// removal, as BPF programs may still read them.
     fn retire(&mut self, port: PortKey, before: WrittenService) -> Result<(), MapError> {
         self.former
             .push_back((Instant::now(), before.generation, before.order.len()));
@@ -281,7 +288,7 @@ impl Tables {
         Ok(())
     }
 
-    /// Removes former turns.
+    /// Removes the slots of generations that were replaced at least [`FORMER_TTL`] ago.
     pub(super) fn expire(&mut self, now: Instant) -> Result<(), MapError> {
         while let Some(&(since, generation, count)) = self.former.front()
             && now.saturating_duration_since(since) >= FORMER_TTL
@@ -299,7 +306,7 @@ impl Tables {
     }
 }
 
-/// A missing entry is no error when it is removed: another program may have done that.
+/// Treats the removal of a missing entry as success, since another process may have removed it.
 fn ignore_missing(outcome: Result<(), MapError>) -> Result<(), MapError> {
     match outcome {
         Err(MapError::KeyNotFound) => Ok(()),
@@ -338,7 +345,8 @@ pub(super) fn decode_service_key(key: ServiceKey) -> PortKey {
 
 fn encode_service(generation: u64, turns: usize, is_host_only: bool) -> ServiceValue {
     let turns = u32::try_from(turns).unwrap_or(u32::MAX);
-    // Otherwise a service that changes often would always begin with the same endpoint.
+    // Vary the first slot, or a service that changes often would always start with the same
+    // endpoint.
     let next = generation as u32 % turns.max(1);
     let mut value = [0; 24];
     value[..8].copy_from_slice(&generation.to_ne_bytes());
@@ -452,7 +460,7 @@ pub(super) mod tests {
             assert_eq!(tables.turns.keys().unwrap().len(), 3);
         }
         assert!(!tables.set(web, &[], false).unwrap());
-        // The turn of the previous state is still there for a moment.
+        // The previous generation's slot occupies the map until it expires.
         tables.expire(Instant::now() + FORMER_TTL).unwrap();
         assert!(tables.set(web, &[at(2), at(3)], false).unwrap());
         assert_eq!(tables.services.keys().unwrap().len(), 2);

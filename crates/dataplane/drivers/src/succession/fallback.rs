@@ -1,6 +1,8 @@
-//! The built-in proxy beside HAProxy or Envoy, for the ports that these cannot serve, and for the tunnels of other hosts.
+//! Runs the built-in proxy alongside HAProxy or Envoy, for the ports that those cannot serve, and
+//! for tunnels from other hosts.
 //!
-//! When the host switches away from HAProxy, the built-in proxy steers each port before HAProxy ends.
+//! When the host switches away from HAProxy, the built-in proxy steers each port to itself before
+//! HAProxy stops.
 
 use std::{sync::Arc, time::Duration};
 
@@ -15,12 +17,15 @@ use proxy::{
     plane::{Counters, NextCheck, Plane, Planes, Predecessor, Report},
 };
 
-/// Maximum time for which HAProxy or Envoy waits for the built-in proxy. Its other routes wait, too.
+/// Maximum time that HAProxy or Envoy waits for the built-in proxy. All its other route changes are
+/// delayed too.
 const BUILTIN_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns a route of the other data plane as the built-in proxy gets it: in a way that leaves the number free.
+/// Converts a route that HAProxy or Envoy serves into the built-in proxy's version of it, which
+/// never binds the port number.
 ///
-/// The proxy gets external routes, too. It may have connections for them, or still hold their ports for a returning service.
+/// The built-in proxy gets these external routes because it may still have connections for them, or
+/// hold their ports for a returning service.
 fn aside(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
     let redirected = Placement::builtin(Intake::Redirected);
     let placement = match (lent, route.placement.preferred()) {
@@ -35,7 +40,8 @@ fn aside(route: &Route, lent: Option<Intake>, host: &LocalHost) -> Arc<Route> {
     })
 }
 
-/// Passes only its share of the routes to a proxy, and starts it when there is something to serve.
+/// Wraps the built-in proxy: passes it only its share of the routes, and starts it only when there
+/// is something to serve.
 #[derive(Debug)]
 pub struct Fallback<P> {
     proxy: P,
@@ -46,10 +52,11 @@ pub struct Fallback<P> {
     is_started: bool,
     /// Newest view.
     view: Option<Arc<View>>,
-    /// TCP routes of the last view that the proxy has got, and the same as it has got them.
+    /// The TCP routes of the last view sent to the proxy: as in the view (`followed`), and as
+    /// converted for the proxy (`passed`).
     followed: PortMap<Route>,
     passed: PortMap<Route>,
-    /// Whether the predecessor has changed since the proxy got its routes.
+    /// Whether the previous agent's proxy has changed state since the routes were last sent.
     is_outdated: bool,
 }
 
@@ -123,7 +130,8 @@ impl<P: Plane> Plane for Fallback<P> {
         if self.is_started {
             return self.proxy.check().await;
         }
-        // Its redirections would lead the clients of the other data plane nowhere.
+        // Remove redirect rules left by an earlier proxy: they would blackhole the other data
+        // plane's clients.
         #[cfg(target_os = "linux")]
         if self.view.is_some() {
             proxy::nft::remove_abandoned(self.gossip_port);
@@ -161,9 +169,9 @@ impl<P: Plane> Plane for Fallback<P> {
     }
 }
 
-/// Returns the inputs of HAProxy or Envoy, and the task that passes views to them. A view that moves a port between them
-/// and the built-in proxy waits until that has applied it: it then serves the port without the number, so the port always
-/// has a listener.
+/// Returns the inputs for HAProxy or Envoy, and the task that forwards views to them. A view that
+/// moves a port to the built-in proxy is held back until the proxy has applied it. The proxy serves
+/// the port without binding its number, so the port always has a listener.
 pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<()>> + use<>) {
     let (views_tx, views_rx) = watch::channel(Arc::new(View::empty("", "")));
     let mut source = planes.clone();
@@ -173,7 +181,8 @@ pub fn behind_fallback(planes: &Planes) -> (Planes, impl Future<Output = Option<
             source.views_rx.changed().await.ok()?;
             let view = source.views_rx.borrow_and_update().clone();
             let before = views_tx.borrow().routes.clone();
-            // The proxy of an earlier agent may still have the numbers.
+            // Hold back the first view too, as an earlier agent's proxy may still have the ports
+            // bound.
             let is_first = before.number == 0 && view.routes.number != 0;
             let takes_port = has_new_redirection(&before, &view.routes);
             if is_first || takes_port {

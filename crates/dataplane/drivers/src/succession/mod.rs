@@ -1,20 +1,29 @@
-//! Order in which data planes release and take ports. `routes::port_placement` decides which proxy serves a port in the end.
+//! The order in which data planes release and take over ports. `routes::port_placement` decides
+//! which proxy serves a port in the end.
 //!
-//! The rule: the built-in proxy can serve a port without its number, so it takes a port before another data plane releases
-//! it, and keeps a port until another one serves it. Without the privileges for that, a port is closed for a moment.
+//! The rule: the built-in proxy can serve a port without binding it, so it takes a port over before
+//! another data plane releases it, and keeps a port until another one serves it. Without the
+//! privileges for that, the port is closed for a moment.
 //!
-//! At the start of an agent, the data planes of its predecessor serve until routing begins. Then:
-//! 1. Beside HAProxy or Envoy, BPF programs are detached. An earlier built-in proxy is *lent* its ports ([`fallback`]).
-//! 2. A HAProxy that the settings no longer name ends ([`retire`]), unless the built-in proxy can steer.
-//! 3. The built-in proxy gets the routes and leaves the numbers. Then HAProxy or Envoy gets them.
-//! 4. When all serve the routes, a HAProxy that step 2 has spared ends, and the agent is ready.
-//! 5. The built-in proxy closes each lent port that the other one serves, and keeps their connections. If it is alone, BPF programs are detached.
-//! 6. The nf_tables rules of early versions end with their last connection ([`old_rules`]).
+//! When an agent starts, the previous agent's data planes serve until routing begins. Then:
+//! 1. With HAProxy or Envoy, BPF programs are detached. An earlier built-in proxy keeps its ports
+//!    temporarily: they are *lent* to it ([`fallback`]).
+//! 2. A HAProxy that is no longer configured is stopped ([`retire`]), unless the built-in proxy can
+//!    steer connections.
+//! 3. The built-in proxy gets the routes and unbinds the ports. Then HAProxy or Envoy gets the
+//!    routes.
+//! 4. When all serve the routes, a HAProxy that step 2 spared is stopped, and the agent is ready.
+//! 5. The built-in proxy closes each lent port once the other data plane serves it, and keeps the
+//!    existing connections. If it is the only data plane, BPF programs are detached.
+//! 6. The nf_tables rules of early versions are removed after their last connection
+//!    ([`old_rules`]).
 //!
-//! Later, a port may move from HAProxy or Envoy to the built-in proxy. The built-in proxy opens it first ([`fallback`]).
+//! Later, a port may move from HAProxy or Envoy to the built-in proxy. The built-in proxy opens it
+//! first ([`fallback`]).
 //!
-//! Two releases are elsewhere. HAProxy gives up the number for a starting container in its own task, because that cannot
-//! wait for a reload. The proxy process detaches BPF programs itself, because released agents rely on that.
+//! Two cases are handled elsewhere. HAProxy's port is released for a starting container in a
+//! separate task, because that cannot wait for a reload. The proxy process detaches BPF programs
+//! itself, because agents of earlier releases rely on that.
 
 mod fallback;
 #[cfg(target_os = "linux")]
@@ -45,18 +54,18 @@ use proxy::plane::{Planes, Predecessor, Report};
 /// Time for the data plane to serve the first routes. After it, the agent counts as started; the data plane has
 /// logged its error by then.
 const FIRST_ROUTES_TIMEOUT: Duration = Duration::from_secs(10);
-/// Time for which two data planes have a port: for the old one to accept its last clients, and for the new one to start
-/// the listeners that it has confirmed.
+/// How long two data planes both serve a port, so that the old one can accept its last clients, and
+/// the new one can start the listeners that it has confirmed.
 const OVERLAP: Duration = Duration::from_millis(250);
 /// Interval of the attempts to detach BPF programs.
 const DETACH_INTERVAL: Duration = Duration::from_secs(2);
 
-/// Change from the data planes of an earlier agent to those of this one.
+/// The takeover from an earlier agent's data planes by those of this agent.
 #[derive(Debug)]
 pub struct Succession {
     /// Data planes of this agent.
     pub kind: Kind,
-    /// Their inputs and reports.
+    /// The data planes' views and reports.
     pub planes: Planes,
     /// Address of the services; `None` without a data plane.
     pub bind: Option<IpAddr>,
@@ -64,21 +73,23 @@ pub struct Succession {
     pub gossip_port: u16,
     /// Settings of HAProxy.
     pub haproxy: HaproxyConfig,
-    /// Input of the [`Fallback`].
+    /// Publishes the state of the previous agent's proxy to the [`Fallback`].
     pub predecessor_tx: watch::Sender<Predecessor>,
     /// Cancelled when the new data planes serve.
     pub ready: CancellationToken,
 }
 
 impl Succession {
-    /// Takes the steps of this module. `predecessor` looks for the built-in proxy of an earlier agent.
+    /// Runs the takeover steps in the module documentation. `predecessor` finds the built-in proxy
+    /// of an earlier agent.
     pub async fn run(mut self, predecessor: impl Future<Output = Predecessor>) -> Option<()> {
         routing_begins(&mut self.planes.views_rx).await?;
         let view = self.planes.views_rx.borrow().clone();
         let is_builtin_alone = self.kind.builtin_ports() == BuiltinPorts::All;
         if !is_builtin_alone {
             self.predecessor_tx.send_replace(predecessor.await);
-            // The proxy process may still have the right that this one lacks, so only a later failure counts.
+            // Ignore a failure for now: the proxy process may still have the privilege that the
+            // agent lacks.
             let _ = self.detach_programs();
         }
         let needs_numbers = !(is_builtin_alone && view.host.can_steer);
@@ -95,14 +106,14 @@ impl Succession {
                 .is_some_and(|served| served.is_absent);
             report.serves(first) || is_absent || report.trouble.is_some()
         };
-        // After a timeout, too: the agent itself works.
+        // Continue after a timeout too, since the agent itself works.
         let _ = timeout(FIRST_ROUTES_TIMEOUT, reports.wait_for_all(is_settled)).await;
         if !needs_numbers {
             self.retire_haproxy();
         }
         self.ready.cancel();
 
-        // The kernel occupies no port, so it serves until the proxy has opened all.
+        // The BPF programs bind no port, so they could serve until the proxy had opened all ports.
         let ((), ended) = tokio::join!(self.retire_programs(), self.end_loans(first));
         ended
     }
@@ -116,10 +127,11 @@ impl Succession {
         }
     }
 
-    /// Takes each lent port from the built-in proxy when the other data plane serves it, with these routes or newer ones.
+    /// Removes each temporarily kept port from the built-in proxy once the other data plane serves
+    /// it, with these routes or newer ones.
     ///
-    /// There is no limit. A HAProxy that fails, an Envoy that has not started, or a program that has the number then causes
-    /// no outage.
+    /// There is no timeout, so a failing HAProxy, an Envoy that has not started, or another process
+    /// on the port causes no outage.
     async fn end_loans(&self, routes: u64) -> Option<()> {
         let Predecessor::Running(mut lent) = self.predecessor_tx.borrow().clone() else {
             return Some(());
@@ -152,7 +164,7 @@ impl Succession {
     }
 
     fn retire_haproxy(&self) {
-        // Without a data plane, HAProxy stays for a `haproxy-api`.
+        // With no data plane configured, leave HAProxy running, as `haproxy-api` may control it.
         #[cfg(target_os = "linux")]
         if let Some(bind) = self.bind {
             let is_used = self.kind == Kind::Haproxy;

@@ -1,10 +1,11 @@
-//! Removal of the table with which earlier versions translated connections by nf_tables.
+//! Removes the nf_tables NAT table with which earlier versions redirected connections.
 //!
-//! The kernel translates open connections only while some table has chains for address translation. So the table first
-//! loses its rules for new connections, and is removed after its last connection. The next agent continues at any point.
+//! The kernel translates open connections only while some table has NAT chains. So the table first
+//! loses its rules for new connections, and is removed after its last connection. The next agent
+//! can resume at any point.
 //!
-//! Versions 0.1.0 and 0.2.0 made the table. An agent with any data plane resets its connections to dead endpoints, and
-//! removes it within 30 s after the last connection.
+//! Versions 0.1.0 and 0.2.0 created the table. An agent with any data plane resets its connections
+//! to dead endpoints, and removes it within 30 s after the last connection.
 
 use std::{
     collections::BTreeSet,
@@ -35,14 +36,15 @@ use crate::kernel::{
 
 /// Chain with the rules for new connections.
 const ROUTE_CHAIN: &str = "route";
-/// Set of the endpoints that may have connections, each after its ServicePort.
+/// Name of the set of endpoints that may have connections. Each key is a ServicePort followed by
+/// the endpoint's address.
 const LIVE_SET: &str = "live";
-/// Pause between searches for connections. It grows with time: a search reads all connections of the host, and those of
-/// pools last for days.
+/// Bounds of the delay between conntrack scans. The delay grows over time: a scan reads all
+/// connections of the host, and pooled connections last for days.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
 
-/// The table of an earlier agent.
+/// The nf_tables NAT table left by an agent of an early version.
 #[derive(Debug)]
 pub struct OldRules {
     gossip_port: u16,
@@ -119,10 +121,11 @@ fn stop_translating(table: &str) -> Result<(), NftError> {
     nft.commit(batch)
 }
 
-/// Deletes the table's connections that are closed or lead to `dead` endpoints. Returns whether it had any connection.
+/// Deletes the table's conntrack entries that are closed or lead to `dead` endpoints. Returns
+/// whether the table had any connection.
 ///
-/// A direct connection gets another source port if a translated one, even a closed one, has its own. It then needs the
-/// table as well.
+/// A direct connection gets its source port rewritten if it collides with a translated one, even a
+/// closed one. It then needs the table as well.
 fn sweep(all: &BTreeSet<ServiceEndpoint>, dead: &BTreeSet<ServiceEndpoint>) -> io::Result<bool> {
     let addresses: BTreeSet<_> = all.iter().map(|(_, address)| *address).collect();
     let mut is_needed = false;

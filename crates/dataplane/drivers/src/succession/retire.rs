@@ -1,9 +1,10 @@
-//! End of a HAProxy that an earlier agent left behind with another data plane or mode. It would keep all ports, with old
-//! routes.
+//! Stops a HAProxy left behind by an earlier agent with another data plane or mode. Otherwise it
+//! would keep all ports, with old routes.
 //!
-//! The settings that named its files may be gone, and released agents leave no record of them. So the process is found
-//! by its command line. It is ended only if it runs in this network namespace, with a configuration of sidecar that
-//! listens at the bind address, and if no other agent and no `haproxy-api` controls it.
+//! The settings that named its files may be gone, and earlier releases leave no record of them. So
+//! the process is found by its command line. It is stopped only if it runs in this network
+//! namespace, with a sidecar configuration that listens at the bind address, and if no other agent
+//! and no `haproxy-api` controls it.
 
 use std::{
     fs,
@@ -24,21 +25,21 @@ use crate::haproxy::{
     signals,
 };
 
-/// Timeout for HAProxy to close its ports, and the pause between two probes.
+/// Timeout for HAProxy to close its ports, and the interval at which that is polled.
 const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 /// Maximum size of a configuration file, in bytes.
 const CONFIG_BYTES_MAX: u64 = 64 << 20;
 
-/// Ends such processes and blocks until their ports are free. Their connections continue. With `is_used`, the HAProxy
-/// of `config` stays.
+/// Soft-stops leftover HAProxy processes, and blocks until their ports are free. Their connections
+/// continue. With `is_used`, the HAProxy of `config` is kept.
 pub(super) fn retire(config: &HaproxyConfig, is_used: bool, bind: IpAddr) {
     // Unlike `ns/net`, this file is visible for the processes of other users. Each namespace has its own inode.
     let namespace = |pid: Pid| Some(fs::metadata(format!("/proc/{pid}/net/dev")).ok()?.ino());
     let own_namespace = namespace(rustix::process::getpid());
     let used = Process::new(config.clone());
     let mut leftovers = Vec::new();
-    // The name comes first, because reading the command line of a hung process can block.
+    // Filter by name first, because reading the command line of a hung process can block.
     let is_related = |number: &u32| {
         let name = port_owner::process_name(*number);
         name.contains("haproxy") || name.contains("sidecar") || config.binary.ends_with(&name)
@@ -87,7 +88,8 @@ fn leftover_port(
         return None;
     }
     let content = user_file::read(&file, CONFIG_BYTES_MAX).ok()?;
-    // An operator's template has no mark.
+    // A file rendered from an operator's template lacks the marker comment, so also recognise the
+    // agent's command line.
     let has_own_command = file == config.config_file && arguments[1..3] == ["-D", "-f"];
     let is_ours = content.starts_with("# Made by sidecar") || has_own_command;
     if !is_ours || dir.is_some_and(is_locked) {

@@ -1,6 +1,7 @@
-//! Calls of the built-in proxy. The worker sends them only on request, so each reading is exact at its time.
+//! Reads the built-in proxy's call counts from the worker process. The worker sends them only on
+//! request, so each reading is exact for its time.
 //!
-//! No other message has a reply, so a reading also shows whether the worker hangs.
+//! No other message has a reply, so a reading also detects a hung worker.
 
 use std::{
     sync::{Arc, Mutex},
@@ -21,16 +22,16 @@ const REPLY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Maximum number of replies that wait for the next reading because they came late.
 const LATE_MAX: usize = 8;
 
-/// Counters in a worker.
+/// Reads the call counters of a worker process over its control connection.
 #[derive(Debug)]
 pub(super) struct RemoteCounters {
-    /// Takes [`Reading::has_host_network`].
+    /// Sends a request for counts to the worker; the value is [`Reading::has_host_network`].
     requests_tx: mpsc::Sender<bool>,
     replies_rx: tokio::sync::Mutex<mpsc::Receiver<Readout>>,
     hang: Arc<Mutex<Reporter>>,
 }
 
-/// Takes the replies of a worker.
+/// Delivers a worker's replies to [`RemoteCounters`].
 #[derive(Debug)]
 pub(super) struct Replies {
     replies_tx: mpsc::Sender<Readout>,
@@ -44,7 +45,7 @@ impl Replies {
     }
 }
 
-/// Adds the remedy for a worker that does not answer.
+/// Adds the remedy for a worker that does not respond.
 pub(super) fn unresponsive(problem: Problem) -> Problem {
     problem
         .fix("kill the proxy process so that the agent starts a new one (open connections are closed)")
@@ -52,7 +53,8 @@ pub(super) fn unresponsive(problem: Problem) -> Problem {
 }
 
 impl RemoteCounters {
-    /// Returns the counters, with the ends of requests and replies for the connection to the worker.
+    /// Returns the counters, and the channel ends with which the worker connection receives
+    /// requests and delivers replies.
     pub(super) fn new() -> (Self, mpsc::Receiver<bool>, Replies) {
         let (requests_tx, requests_rx) = mpsc::channel(1);
         let (replies_tx, replies_rx) = mpsc::channel(LATE_MAX);
@@ -75,7 +77,7 @@ impl Counters for RemoteCounters {
                 late.add(reply);
             }
             let mut readout = without_gauges(late);
-            // An earlier request may still wait; its reply will do.
+            // If the channel is full, an earlier request is still pending, and its reply will do.
             let _ = self.requests_tx.try_send(reading.has_host_network);
             let reply = timeout(REPLY_TIMEOUT, replies_rx.recv()).await;
             let hang = reply.is_err().then(|| {
@@ -97,7 +99,7 @@ impl Counters for RemoteCounters {
     }
 }
 
-/// Removes the figures that were valid only at the time of a late reply.
+/// Clears the gauges of a late reply, which were valid only when it was sent.
 fn without_gauges(mut readout: Readout) -> Readout {
     for calls in &mut readout.calls {
         (calls.open, calls.waiting) = (0, Histogram::default());

@@ -46,7 +46,7 @@ const RESTART_DELAY_MIN: Duration = Duration::from_millis(50);
 const RESTART_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Time for a worker to exit after the drain deadline of its connections.
 const STOP_MARGIN: Duration = Duration::from_secs(1);
-/// Maximum number of bytes to repeat from the error output of a failed worker.
+/// Maximum number of bytes of a failed worker's stderr to include in the error.
 const STDERR_BYTES_MAX: u64 = 4096;
 
 /// Error of finding or starting a worker.
@@ -85,8 +85,9 @@ impl DriverError {
     }
 }
 
-/// The built-in proxy in a worker, which is replaced if it exits. If the first one cannot be started, the proxy runs in
-/// this process, unless another worker runs: that one has the ports.
+/// The built-in proxy, run in a worker process that is restarted if it exits. If the first worker
+/// cannot be started, the proxy runs in this process instead, unless another worker is running and
+/// holds the ports.
 #[derive(Debug)]
 pub struct WorkerPlane {
     settings: Settings,
@@ -99,7 +100,7 @@ pub struct WorkerPlane {
     has_connected: bool,
     restarts: Backoff,
     exits: RepeatedFailure,
-    /// Those of the last proxy. While no other runs, a reading fails.
+    /// Counters of the most recent proxy. Reading them fails while no proxy runs.
     counters: Option<Arc<dyn Counters>>,
 }
 
@@ -123,7 +124,7 @@ struct Connection {
     sent: Option<Arc<Routes>>,
     status_rx: watch::Receiver<Arc<PlaneStatus>>,
     receiver: AbortOnDropHandle<io::Error>,
-    /// Requests for calls, and one that is yet to be sent.
+    /// Requests for call counts, and (`request`) the one that has not been sent yet.
     requests_rx: mpsc::Receiver<bool>,
     request: Option<ToWorker>,
 }
@@ -277,7 +278,7 @@ impl WorkerPlane {
                 ProxyState::InAgent(proxy.into(), AbortOnDropHandle::new(tunnels))
             }
             Err(error) => {
-                // Starts the pause before the next attempt.
+                // Start the backoff before the next attempt.
                 self.restarts.delay();
                 ProxyState::Down(Some(error))
             }
@@ -293,7 +294,8 @@ impl WorkerPlane {
     }
 }
 
-/// Looks for the worker of an earlier agent. One that is not `needed` is stopped.
+/// Finds the worker of an earlier agent, and returns its open ports. Stops it instead unless
+/// `is_needed`.
 pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
     if !is_needed {
         stop_previous(gossip_port).await;
@@ -307,7 +309,8 @@ pub async fn predecessor(gossip_port: u16, is_needed: bool) -> Predecessor {
         read_status(&mut UnixStream::from_std(stream)?, &mut status).await?;
         Ok::<_, io::Error>(status)
     };
-    // A worker that does not answer loses the ports that it should not have with its first routes.
+    // If the worker does not respond, assume no ports: its first routes then close those that it
+    // should not have.
     let status = timeout(START_TIMEOUT, first_status).await;
     let status = status.ok().and_then(Result::ok).unwrap_or_default();
     let open = status
@@ -366,7 +369,8 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             let mut stream = UnixStream::from_std(stream)?;
             let hello = receive_hello(&mut stream).await?;
             if hello.knows_programs {
-                // The worker may still have the rights of an agent that used these programs.
+                // The worker may still have the privileges of an earlier agent that used the BPF
+                // programs, so let it detach them if this agent cannot.
                 let message = if settings.can_detach {
                     ToWorker::KeepPrograms
                 } else {
@@ -382,7 +386,8 @@ async fn connect_or_start(settings: &Settings) -> Result<UnixStream, DriverError
             let stdin = stream.into_std()?.into();
             match start_worker(settings, stdin, WorkerRole::Successor).await {
                 Ok(()) => {}
-                // The running worker is frozen or slow. It keeps its connections, and the hand-over goes on when it does.
+                // The running worker is frozen or slow. Leave it its connections; the handover
+                // resumes when it does.
                 Err(DriverError::Timeout) => return Err(DriverError::Timeout),
                 Err(error) => {
                     warn!(%error, "cannot replace the running proxy");
@@ -421,9 +426,9 @@ async fn receive_hello(stream: &mut UnixStream) -> Result<Hello, DriverError> {
 
 /// Role of a new worker, which decides the meaning of its standard input.
 enum WorkerRole {
-    /// It opens the ports itself. The input is its control socket.
+    /// The worker opens the ports itself. Its standard input is its control socket.
     Fresh,
-    /// It inherits the ports. The input is its connection to the previous worker.
+    /// The worker inherits the ports. Its standard input is a connection to the previous worker.
     Successor,
 }
 
@@ -445,7 +450,7 @@ async fn start_worker(
         command.arg("--with-parent");
     }
     let mut child = command
-        // The worker needs no other of the agent's variables, which may contain secrets.
+        // Pass only the thread count: the agent's other variables may contain secrets.
         .env_clear()
         .envs(std::env::var_os(THREADS_VARIABLE).map(|value| (THREADS_VARIABLE, value)))
         .current_dir("/")
@@ -459,7 +464,8 @@ async fn start_worker(
         let mut stderr = stderr.take(STDERR_BYTES_MAX);
         let outcome = timeout(START_TIMEOUT, stderr.read_to_string(&mut error_output)).await;
         if outcome.is_err() {
-            // A successor may be about to get the ports, which would close with it.
+            // Never kill a successor: it may be about to receive the ports, which would close with
+            // it.
             if matches!(role, WorkerRole::Fresh) {
                 child.kill().await?;
             }

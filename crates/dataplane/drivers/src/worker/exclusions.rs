@@ -1,11 +1,13 @@
-//! Expulsions and the ends of invitations, for replaced workers. These have no agent, and may keep sessions for weeks.
+//! Tells replaced workers about expelled hosts and expired guest invitations. Those workers have no
+//! agent, and may keep tunnel sessions for weeks.
 //!
-//! Each replaced worker connects to the current one, and again to every later one. It gets the whole state each time, so it
-//! misses nothing when a worker between the two ends. A message is a frame with a [`TunnelTrust`] without the host's key, and must
-//! stay readable in all versions.
+//! Each replaced worker connects to the current one, and again to every later one. It gets the
+//! whole state each time, so it misses nothing when an intermediate worker exits. A message is a
+//! frame with a [`TunnelTrust`] without the host's key, and must stay readable in all versions.
 //!
-//! Workers before 0.5.0 do not connect. The current worker stops one of them when an exclusion may concern one of its tunnels.
-//! That also ends its other connections: no other process knows the peers of its tunnels.
+//! Workers before 0.5.0 do not connect. The current worker stops such a worker when an exclusion
+//! may affect one of its tunnels. That also closes its other connections, but no other process
+//! knows the peers of its tunnels.
 
 use std::{
     collections::BTreeSet,
@@ -29,16 +31,18 @@ use super::{
 };
 use proxy::builtin::Acceptor;
 
-/// Interval of the attempts to open or reach the socket, and of the looks for expired invitations.
+/// Interval between attempts to open or connect to the socket, and between checks for expired
+/// invitations.
 const INTERVAL: Duration = Duration::from_millis(500);
-/// Time for which a predecessor may still have the socket. After that, another program has its name.
+/// How long the previous worker may still hold the socket. After that, another process is assumed
+/// to have taken its name.
 const SOCKET_PATIENCE: Duration = Duration::from_secs(5);
 
 fn name(gossip_port: u16) -> String {
     format!("sidecar-exclusions-{gossip_port}")
 }
 
-/// Side of a replaced worker: applies the exclusions of all later workers, without end.
+/// Runs in a replaced worker: applies the exclusions sent by all later workers, for ever.
 pub(super) async fn follow(gossip_port: u16, acceptor: Acceptor) {
     loop {
         let stream = socket::connect(&name(gossip_port)).ok();
@@ -51,7 +55,8 @@ pub(super) async fn follow(gossip_port: u16, acceptor: Acceptor) {
     }
 }
 
-/// Side of the current worker, until `end`. The view still has the inherited routes.
+/// Runs in the current worker until `end`: sends exclusions to replaced workers, and stops those
+/// that cannot receive them. Call it while the view still has the inherited routes.
 pub(super) fn enforce(
     gossip_port: u16,
     mut views_rx: watch::Receiver<Arc<View>>,
@@ -76,7 +81,7 @@ pub(super) fn enforce(
                     gossip_port,
                     peer_ports: match excluded {
                         Excluded::Host => peer_ports.clone(),
-                        // No tunnel leads to a guest.
+                        // Tunnels are never opened to a guest, so no outgoing port matters.
                         Excluded::Guest => BTreeSet::new(),
                     },
                     can_tell: listener.is_some() || started.elapsed() < SOCKET_PATIENCE,
@@ -97,7 +102,7 @@ pub(super) fn enforce(
     }
 }
 
-/// Sends the exclusions to one replaced worker, until that ends or this one is replaced.
+/// Sends the exclusions to one replaced worker, until it exits or this worker is replaced.
 async fn tell(
     mut stream: UnixStream,
     mut views_rx: watch::Receiver<Arc<View>>,
@@ -106,7 +111,8 @@ async fn tell(
     let (mut sent, mut byte) = (TunnelTrust::default(), [0]);
     loop {
         let tunnels = views_rx.borrow_and_update().routes.tunnels.clone();
-        // A worker without routes knows no guest, and would end them all.
+        // Never send an empty state: a worker without routes knows no guests, so it would
+        // disconnect them all.
         if !tunnels.trust.is_empty() && tunnels.trust != sent {
             sent = tunnels.trust.clone();
             let message = TunnelTrust {
@@ -120,7 +126,7 @@ async fn tell(
         tokio::select! {
             Ok(()) = views_rx.changed() => {}
             () = end.cancelled() => return,
-            // It sends nothing but the end of the connection.
+            // The replaced worker never writes, so this read returns only on disconnect.
             _ = stream.read(&mut byte) => return,
         }
     }
@@ -147,7 +153,7 @@ fn peer_ports(routes: &Routes, gossip_port: u16) -> BTreeSet<u16> {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Excluded {
     Guest,
-    /// And perhaps guests.
+    /// A host was excluded, and possibly guests too.
     Host,
 }
 
@@ -164,10 +170,12 @@ impl Admitted {
         !self.0.guests.is_empty()
     }
 
-    /// Removes the peers that are not valid `now`, and returns their kind.
+    /// Removes the peers that are no longer valid at `now`, and returns which kind of peer was
+    /// removed, if any.
     fn follow(&mut self, current: &TunnelTrust, now: Timestamp) -> Option<Excluded> {
         let has_lost_host = !current.expelled.is_subset(&self.0.expelled);
-        // Without inherited routes, any guest of the first ones may have been admitted.
+        // Without inherited routes, assume that any guest in the first routes may have been
+        // admitted.
         if has_lost_host || self.0.is_empty() {
             let was_empty = self.0.is_empty();
             let earlier = std::mem::replace(&mut self.0, current.clone());
@@ -191,14 +199,15 @@ impl Admitted {
 #[derive(Debug)]
 struct Search {
     gossip_port: u16,
-    /// Remote ports of the outgoing tunnels that count.
+    /// Remote ports that identify the relevant outgoing tunnels.
     peer_ports: BTreeSet<u16>,
-    /// Whether workers that follow exclusions reach this one.
+    /// Whether replaced workers that support exclusions can connect to this one.
     can_tell: bool,
 }
 
 impl Search {
-    /// Blocks: it inspects all processes.
+    /// Stops the earlier workers that have tunnels but cannot be notified of the exclusion. Blocks,
+    /// as it scans all processes.
     fn stop_untold(&self) {
         let is_tunnel = |(local, remote): &(u16, u16)| {
             *local == self.gossip_port || self.peer_ports.contains(remote)
@@ -229,13 +238,14 @@ impl Search {
         }
     }
 
-    /// Whether a command line, with a zero after each word, is that of such a worker of this agent.
+    /// Whether a NUL-separated command line belongs to one of this agent's workers that cannot be
+    /// notified of exclusions.
     fn is_untold(&self, command: &[u8]) -> bool {
         let Some(rest) = command.strip_prefix(b"sidecar\0proxy-worker\0--settings\0") else {
             return false;
         };
         let settings = rest.split(|byte| *byte == 0).next().unwrap_or_default();
-        // Those of other versions have other fields.
+        // Parse as untyped JSON, since the settings of other versions have other fields.
         let settings: serde_json::Value = serde_json::from_slice(settings).unwrap_or_default();
         let is_told = self.can_tell && settings["follows_exclusions"] == true;
         settings["gossip_port"] == self.gossip_port && !is_told

@@ -1,17 +1,19 @@
-//! The gossip port as the entrance of tunnels, shared by agent and worker.
+//! The gossip port as the listener for incoming tunnels, shared by agent and worker.
 //!
-//! The agent accepts all connections, and passes those with TLS to the worker over a Unix socket. Established tunnels then do
-//! not depend on the agent. For new ones, the agent lends the listener to the worker, which accepts while no agent is connected,
-//! and returns the listener to the next agent. So the port is never closed during a restart.
+//! The agent accepts all connections, and passes those with TLS to the worker over a Unix socket.
+//! Established tunnels then do not depend on the agent. For new ones, the agent shares the listener
+//! with the worker, which accepts while no agent is connected, and returns the listener to the next
+//! agent. So the port is never closed during a restart.
 //!
-//! An older agent, or Go Sidecar, cannot start while the worker has the port. So the listener is lent only by a host that expects
-//! tunnels, and for [`HOLD`].
+//! An older agent, or Go Sidecar, cannot start while the worker holds the port. So only a host that
+//! expects tunnels shares the listener, and the worker keeps it for at most [`HOLD`].
 //!
-//! The keys for tunnels come with the routes. A restarted agent follows changes of the keys before it has routes, so it sends them
-//! here until then.
+//! The tunnel keys normally come with the routes. A restarted agent learns of key changes before it
+//! has routes, so until then it sends the keys over this socket.
 //!
-//! A message is one byte, a [`Message`], with at most one descriptor. The worker begins with [`Message::Listener`] if it has
-//! one, and then [`Message::NoListener`]. These messages must stay the same in all versions.
+//! A message is one byte, a [`Message`], with at most one descriptor. The worker begins with
+//! [`Message::Listener`] if it has one, and then [`Message::NoListener`]. These messages must stay
+//! the same in all versions.
 
 use std::{
     io::{self, ErrorKind},
@@ -41,19 +43,19 @@ use net::linux::unix_socket::{receive_descriptors, send_descriptors};
 const HOLD: Duration = Duration::from_secs(120);
 /// Time for a worker to respond, and to start.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pauses between attempts to reach a worker, to open its socket, or to accept.
+/// Backoff between attempts to reach a worker, to open its socket, or to accept.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(200);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Message {
-    /// With the listener.
+    /// Carries the gossip port's listener as its descriptor.
     Listener = 0,
     /// From the worker: it has closed its listener. From the agent: the worker has to close it.
     NoListener = 1,
-    /// With a connection.
+    /// Carries an accepted tunnel connection as its descriptor.
     Tunnel = 2,
-    /// With a pipe that contains the keys, as JSON.
+    /// Carries a pipe from which the tunnel keys can be read as JSON.
     Keys = 3,
 }
 
@@ -61,7 +63,7 @@ fn name(gossip_port: u16) -> String {
     format!("sidecar-tunnels-{gossip_port}")
 }
 
-/// Agent side.
+/// The agent's side of the gossip port that it shares with the worker.
 #[derive(Debug)]
 pub struct GossipPort {
     port: u16,
@@ -80,7 +82,7 @@ impl GossipPort {
     /// Takes the port back from a running worker. Returns the listener, if the worker had it.
     pub async fn reclaim(address: SocketAddr) -> (Self, Option<StdTcpListener>) {
         let connection = match StdTcpListener::bind(address).map(drop) {
-            // A worker that does not respond delays no start.
+            // The port is free, so skip the worker: if it hung, it would delay the start.
             Ok(()) => None,
             Err(_) => connect(address.port()).await.ok(),
         };
@@ -98,7 +100,8 @@ impl GossipPort {
         (port, listener)
     }
 
-    /// Passes tunnels to the worker, and lends it the `listener`, until gossip ends.
+    /// Passes accepted tunnels to the worker, and shares the `listener` with it, until gossip
+    /// stops.
     pub async fn share(
         mut self,
         listener: StdTcpListener,
@@ -138,23 +141,25 @@ impl GossipPort {
                         self.keys.clone_from(&view.host.tunnel_keys);
                     }
                 }
-                // The worker sends nothing but the end of the connection.
+                // The worker sends nothing more, so this returns only on disconnect.
                 Some(_) = async { Some(receive(self.worker.as_ref()?).await) } => self.worker = None,
                 () = sys::task::until(retry) => {}
             }
         }
     }
 
-    /// Connects to the worker if it needs anything, lends or withdraws the listener, and passes the keys and a tunnel.
+    /// Connects to the worker if it needs anything, shares or withdraws the listener, and passes
+    /// the keys and a tunnel.
     ///
     /// # Errors
-    /// The time of the next attempt.
+    /// Returns the time of the next attempt.
     async fn update_worker(
         &mut self,
         listener: &StdTcpListener,
         tunnel: Option<&TcpStream>,
     ) -> Result<(), Instant> {
-        // It is put back only after success, so that the next attempt connects again.
+        // The connection is put back only on success, so that after a failure the next attempt
+        // reconnects.
         let worker = match self.worker.take() {
             Some(worker) => worker,
             None => {
@@ -215,14 +220,16 @@ impl GossipPort {
     }
 }
 
-/// Sixteen keys fit into the smallest pipe, so neither side blocks.
+/// Returns a pipe that contains the keys as JSON. Sixteen keys fit into the smallest pipe buffer,
+/// so neither side blocks.
 fn pipe_with(keys: &[TunnelKey]) -> io::Result<io::PipeReader> {
     let (reader, writer) = io::pipe()?;
     serde_json::to_writer(writer, keys)?;
     Ok(reader)
 }
 
-/// Returns whether a gossip port that cannot be opened is probably that of a worker: one runs, and the port is free for UDP.
+/// Returns whether a gossip port that cannot be bound is probably held by a worker: one is running,
+/// and the port is free for UDP.
 pub fn holds(address: SocketAddr) -> bool {
     std::net::UdpSocket::bind(address).is_ok() && socket::is_running(address.port())
 }
@@ -240,10 +247,10 @@ async fn connect(port: u16) -> io::Result<(UnixStream, Option<StdTcpListener>)> 
     }
 }
 
-/// Worker side: passes tunnels to `acceptor` and keys to `set_keys`, without end.
+/// The worker's side: passes tunnels to `acceptor` and keys to `set_keys`, for ever.
 pub(super) async fn serve(port: u16, acceptor: Acceptor, set_keys: impl Fn(Vec<TunnelKey>)) {
     let mut retries = Backoff::new(RETRY_MIN, RETRY_MAX);
-    // A predecessor has the socket for a moment after the hand-over.
+    // Retry, as the previous worker holds the socket for a moment after the handover.
     let entrance = loop {
         match socket::listen(&name(port)).and_then(socket::adopt) {
             Ok(entrance) => break entrance,
@@ -274,19 +281,20 @@ async fn serve_agent(
     if let Some(listener) = listener {
         send(agent, Message::Listener, Some(listener.as_fd())).await?;
     }
-    // The agent may want to listen at another address.
+    // Close the worker's copy of the listener, as the agent may want to listen at another address.
     *listener = None;
     send(agent, Message::NoListener, None).await?;
     loop {
         match receive(agent).await? {
             (byte, Some(tunnel)) if byte == Message::Tunnel as u8 => {
-                // Further tunnels wait in the socket, and then in the agent.
+                // While this waits, further tunnels queue in the socket, and then in the agent.
                 if let Ok(tunnel) = TcpStream::from_std(tunnel.into()) {
                     acceptor.accept(tunnel).await;
                 }
             }
             (byte, Some(pipe)) if byte == Message::Keys as u8 => {
-                // Not to the end of the pipe: a child of the agent may have the other side for a moment.
+                // Read one JSON value instead of reading to EOF: a child of the agent may briefly
+                // hold the write end.
                 let pipe = io::BufReader::new(io::PipeReader::from(pipe));
                 set_keys(Vec::deserialize(
                     &mut serde_json::Deserializer::from_reader(pipe),
@@ -300,8 +308,9 @@ async fn serve_agent(
     }
 }
 
-/// Accepts in place of the agent, and then closes the listener. Returns `None` at once without one. Cancelling it closes
-/// at most one tunnel, which its client opens again.
+/// Accepts tunnels in place of the agent for [`HOLD`], and then closes the listener. Returns `None`
+/// at once if there is no listener. Cancelling it closes at most one tunnel, which its client
+/// reopens.
 async fn accept_tunnels(listener: &mut Option<OwnedFd>, acceptor: &Acceptor) -> Option<()> {
     let own = TcpListener::from_std(listener.as_ref()?.try_clone().ok()?.into()).ok()?;
     let accepting = async {
@@ -330,7 +339,7 @@ async fn send(
         .map_err(|_| ErrorKind::TimedOut)?
 }
 
-/// Cancel safe.
+/// Receives one message byte and its descriptor, if any. Cancel safe.
 async fn receive(from: &UnixStream) -> io::Result<(u8, Option<OwnedFd>)> {
     let receiving = from.async_io(Interest::READABLE, || {
         let mut byte = [0];

@@ -1,14 +1,18 @@
-//! Handover of routes and listening sockets from one worker to the next. The kernel limits the descriptors of one
-//! message, so they are sent in batches. All sockets are blocking: the new worker does this before anything else, and
-//! the old one on its own thread.
+//! Handover of routes and listening sockets from one worker to the next. The kernel limits the
+//! descriptors per message, so they are sent in batches. All sockets are blocking: the new worker
+//! does this before anything else, and the old one on a separate thread.
 //!
-//! Neither side has a timeout. A worker that is frozen goes on where it was, and one that dies closes the stream. A side that
-//! gave up would close ports that the other has released.
+//! Neither side has a timeout. A frozen worker resumes where it was, and one that dies closes the
+//! stream. A side that gave up would close ports that the other has released.
 //!
-//! The new worker opens sockets of its own for steered and redirected ports, and then sends one byte. The old worker serves
-//! these ports until then. The new worker sends another when an instance leaves the routes that it has inherited. The old
-//! one gets no further routes, and so takes no further request of an idle client. A third byte follows when the home of a service
-//! moves, and the old worker closes its connections to homes. A worker that is replaced in turn stays to pass this byte on.
+//! After the sockets, the new worker sends up to three single bytes:
+//!
+//! 1. It has opened its own sockets for steered and redirected ports. The old worker serves those
+//!    ports until then.
+//! 2. An instance has left the inherited routes. The old worker gets no further routes, so it
+//!    accepts no further requests from idle clients.
+//! 3. The home of a service has moved, so the old worker closes its connections to homes. A worker
+//!    that is itself replaced keeps running to pass this byte on.
 
 use std::{
     io::{self, Read as _, Write as _},
@@ -26,7 +30,8 @@ use net::linux::unix_socket::{DESCRIPTORS_MAX, receive_descriptors, send_descrip
 use proxy::builtin::Listeners;
 use routes::{Endpoint, Route, Routes};
 
-/// Time for a released worker to open its sockets. It closes the stream and does not report that.
+/// Time allowed for a worker of an earlier release to open its sockets. Such a worker closes the
+/// stream instead of reporting when it is ready.
 const UNREPORTED_START: Duration = Duration::from_secs(3);
 
 /// State that a new worker takes over.
@@ -37,7 +42,8 @@ pub(super) struct InheritedState {
     pub(super) listeners: Listeners,
 }
 
-/// [`FromWorker::HandOver`]. Any other message, such as a status, may arrive before it, and may be of a later version.
+/// A message from the old worker, parsed only for [`FromWorker::HandOver`]. Any other message, such
+/// as a status, may arrive first, and may be from a later version.
 #[derive(Debug, Deserialize)]
 struct Response {
     #[serde(rename = "HandOver")]
@@ -111,7 +117,7 @@ pub(super) fn send_state(
 
 /// Tells the previous worker that this one serves all ports.
 pub(super) fn relieve(mut stream: &UnixStream) {
-    // A released worker has closed the stream.
+    // Ignore errors: a worker of an earlier release has already closed the stream.
     let _ = stream.write_all(&[0]);
 }
 
@@ -122,7 +128,8 @@ pub(super) fn wait_for_relief(mut stream: &UnixStream) {
     }
 }
 
-/// Returns whether a request by the `inherited` routes could reach an instance that the `current` ones lack.
+/// Returns whether a request routed by `inherited` could reach an instance that is no longer in
+/// `current`.
 pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
     let mut by_port = inherited.by_port.iter();
     by_port.any(|(port, old)| has_lost_instance(old, current.by_port.get(port).map(AsRef::as_ref)))
@@ -137,7 +144,8 @@ pub(super) fn is_outdated(inherited: &Routes, current: &Routes) -> bool {
         })
 }
 
-/// Returns whether a connection by the `inherited` routes could lead to an outdated copy of data.
+/// Returns whether a service's home has moved, so that a connection routed by `inherited` could
+/// reach an outdated copy of its data.
 pub(super) fn has_moved_home(inherited: &Routes, current: &Routes) -> bool {
     !inherited.homes.is_subset(&current.homes)
 }
@@ -152,27 +160,31 @@ fn has_lost_instance(old: &Route, new: Option<&Route>) -> bool {
 
 /// Tells the previous worker that its routes are out of date.
 pub(super) fn outdate(mut stream: &UnixStream) {
-    // It may have ended.
+    // Ignore errors: the previous worker may have exited.
     let _ = stream.write_all(&[1]);
 }
 
-/// Blocks until the routes of this worker are out of date. Returns `false` if the new worker does not tell, as a released one.
+/// Blocks until this worker's routes are out of date. Returns `false` if the new worker closes the
+/// stream instead, as those of earlier releases do.
 pub(super) fn wait_until_outdated(mut stream: &UnixStream) -> bool {
     stream.read_exact(&mut [0]).is_ok()
 }
 
 /// Tells the previous worker that a home has moved, after [`outdate`].
 pub(super) fn report_moved_home(mut stream: &UnixStream) {
-    // It may have ended, or be a released one that has stopped reading.
+    // Ignore errors: the previous worker may have exited, or be of an earlier release that has
+    // stopped reading.
     let _ = stream.write_all(&[2]);
 }
 
-/// Blocks until a home has moved, or the new worker has ended and so could not tell.
+/// Blocks until the new worker reports that a home has moved, or exits and so can no longer report
+/// it.
 pub(super) fn wait_until_home_moves(mut stream: &UnixStream) {
     let _ = stream.read_exact(&mut [0]);
 }
 
-/// Completes when the previous worker has ended. It sends nothing after its sockets.
+/// Completes when the previous worker has exited. It sends nothing after its sockets, so a read
+/// returns only at EOF.
 pub(super) async fn previous_ends(stream: &UnixStream) -> io::Result<()> {
     let stream = stream.try_clone()?;
     stream.set_nonblocking(true)?;
@@ -210,7 +222,8 @@ mod tests {
 
     use super::{super::released, *};
 
-    /// Plays a proxy: sends the messages after it has received the request, and then the sockets.
+    /// Simulates the old worker: waits for the request, and then sends the messages and the
+    /// sockets.
     fn hand_over(mut stream: &UnixStream, messages: &[Value], listeners: &Listeners) {
         let mut request = [0; 14];
         stream.read_exact(&mut request).unwrap();

@@ -1,11 +1,12 @@
-//! Protocol between agent and worker: frames of a length and JSON, over a Unix socket.
+//! Protocol between agent and worker: length-prefixed JSON frames over a Unix socket.
 //!
-//! An agent drives only a worker of its own build. It stops or replaces a worker of any other version, older or newer,
-//! so these messages must stay readable in both directions: [`FromWorker::Hello`], [`FromWorker::Status`],
-//! [`FromWorker::HandOver`], [`ToWorker::HandOver`] and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones
-//! have defaults. No field disappears or changes its type, since released versions require those that they know.
-//! `tests/vectors/worker` has the recorded messages of each released version. The hello says whether the worker
-//! supports [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
+//! An agent drives only a worker of its own build. It stops or replaces a worker of any other
+//! version, older or newer, so these messages must stay readable in both directions:
+//! [`FromWorker::Hello`], [`FromWorker::Status`], [`FromWorker::HandOver`], [`ToWorker::HandOver`]
+//! and [`ToWorker::Stop`]. Unknown fields are ignored and missing ones have defaults. No field may
+//! be removed or change its type, since released versions require the fields that they know.
+//! `tests/vectors/worker` has the recorded messages of each released version. The hello says
+//! whether the worker supports [`ToWorker::KeepPrograms`] and [`ToWorker::DetachPrograms`].
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -63,13 +64,14 @@ pub(super) enum FromWorker {
 #[serde(default)]
 pub(super) struct Hello {
     pub(super) build: String,
-    /// The worker's [`Settings`](super::Settings), only to be compared: those of another version have other fields.
+    /// The worker's [`Settings`](super::Settings), as untyped JSON that is only compared, since
+    /// other versions have other fields.
     pub(super) settings: serde_json::Value,
     /// Whether the worker accepts messages about the kernel's BPF programs.
     pub(super) knows_programs: bool,
 }
 
-/// [`Routes::vacant`] as a list, since keys in JSON are texts.
+/// [`Routes::vacant`] as a list, since JSON keys must be strings.
 type Vacant = Vec<(PortKey, Placement)>;
 
 fn vacant(routes: &Routes) -> Vacant {
@@ -85,12 +87,14 @@ pub(super) struct HandoverState {
     /// ServicePorts of the sockets that follow, in the same order.
     pub(super) ports: Vec<u16>,
     pub(super) udp_routes: BTreeMap<u16, Arc<Route>>,
-    /// The same for the UDP sockets, which follow those of `ports`.
+    /// ServicePorts of the UDP sockets, which follow the sockets of `ports`.
     pub(super) udp_ports: Vec<u16>,
-    /// The same for the redirected UDP sockets, which come last. Released workers close them.
+    /// ServicePorts of the redirected UDP sockets, which come last. Workers of earlier releases
+    /// close them.
     pub(super) redirected_udp_ports: Vec<u16>,
     pub(super) vacant: Vacant,
-    /// Private routes, of TCP and of UDP. The maps above have them without tunnels, for a worker of an older version.
+    /// The private TCP and UDP routes. The maps above contain them without tunnels, for workers of
+    /// older versions.
     pub(super) private: [BTreeMap<u16, Arc<Route>>; 2],
     pub(super) tunnels: Arc<Tunnels>,
     pub(super) named: Arc<NamedServices>,
@@ -102,7 +106,7 @@ pub(super) struct HandoverState {
 impl HandoverState {
     pub(super) fn of(routes: &Routes) -> Self {
         let select = |routes: &PortMap<Route>, is_wanted: fn(&Route) -> bool| {
-            // The connections of an external port stay with this worker.
+            // Skip external ports, whose remaining connections stay with this worker.
             let wanted = routes
                 .iter()
                 .filter(|(_, route)| route.placement != Placement::External && is_wanted(route));
@@ -153,21 +157,22 @@ pub(super) struct RoutesChange {
     pub(super) udp: Change<Route>,
     pub(super) host: Option<IpAddr>,
     pub(super) number: u64,
-    /// `None` if they are unchanged.
+    /// The new tunnel settings; `None` if unchanged.
     pub(super) tunnels: Option<Arc<Tunnels>>,
-    /// `None` if they are unchanged.
+    /// The new ports without a healthy instance; `None` if unchanged.
     pub(super) vacant: Option<Vacant>,
-    /// Services of projects that are new or changed, and those that are gone.
+    /// Project services that are new or changed; `unnamed` lists the removed ones.
     pub(super) named: NamedServices,
     pub(super) unnamed: Vec<String>,
-    /// Targets that have changed; none for a service that has lost all.
+    /// Scrape targets of the services whose targets changed; empty for a service that has lost all
+    /// of them.
     pub(super) scrapes: ScrapeTargets,
-    /// `None` if they are unchanged.
+    /// The new [`Routes::lasting`]; `None` if unchanged.
     pub(super) lasting: Option<Arc<BTreeSet<u64>>>,
-    /// `None` if they are unchanged.
+    /// The new [`Routes::former_addresses`]; `None` if unchanged.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) former_addresses: Option<Arc<BTreeSet<(u64, IpAddr)>>>,
-    /// `None` if they are unchanged.
+    /// The new [`Routes::homes`]; `None` if unchanged.
     pub(super) homes: Option<Arc<BTreeSet<u64>>>,
 }
 

@@ -56,7 +56,7 @@ pub struct Settings {
     pub bind: IpAddr,
     /// Gossip port of the agent, which identifies the agent in its network namespace.
     pub gossip_port: u16,
-    /// A `tracing` level.
+    /// The worker's log level, as the name of a `tracing` level.
     pub log_level: String,
     /// Format of log lines.
     pub log_format: LogFormat,
@@ -69,10 +69,12 @@ pub struct Settings {
     /// Whether the agent may steer connections. A worker keeps the privileges of the agent that has started it.
     #[serde(default)]
     pub can_steer: bool,
-    /// Whether the agent may detach BPF programs. Its worker needs that right too, for a next agent that lacks it.
+    /// Whether the agent may detach BPF programs. Its worker needs that privilege too, in case the
+    /// next agent lacks it.
     #[serde(default)]
     pub can_detach: bool,
-    /// Whether the worker follows [`exclusions`] after its replacement. Later workers read this in its command line.
+    /// Whether the worker still applies [`exclusions`] after it has been replaced. Later workers
+    /// read this from its command line.
     #[serde(default)]
     pub follows_exclusions: bool,
     /// Options of the built-in proxy.

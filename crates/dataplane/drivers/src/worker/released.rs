@@ -89,7 +89,8 @@ fn messages_keep_every_field_that_released_versions_require() {
     }
 }
 
-/// These have projects, tunnels and sticky routes, unlike the recordings above.
+/// Uses the cluster recordings, which have projects, tunnels and sticky routes, unlike those in
+/// `tests/vectors/worker`.
 #[test]
 fn handover_and_status_of_a_host_in_a_cluster_survive() {
     released::assert_messages_survive::<FromWorker>(released::lines("proxy.jsonl"));

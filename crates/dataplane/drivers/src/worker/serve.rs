@@ -44,7 +44,8 @@ use proxy::{
 use routes::View;
 use sys::log::repeated_failure::RepeatedFailure;
 
-/// Time in which the agent gets the log line about a panic of the data plane, before the worker ends.
+/// After a panic of the data plane, how long the worker waits before exiting, so that the agent
+/// receives the log line.
 const LAST_LINE_TIME: Duration = Duration::from_millis(100);
 
 /// Runs a worker until it is stopped, or until it has handed over its ports and its last connection has closed.
@@ -98,13 +99,15 @@ pub fn run(
         Ok(())
     };
     let runtime = build_runtime(settings.threads)?;
-    // Tasks briefly enter the network namespaces of containers. On the main thread, `/proc/PID` would show the whole process in them.
+    // Run on a separate thread: tasks briefly enter the network namespaces of containers, and on
+    // the main thread `/proc/PID` would show the whole process in them.
     let outcome = thread::scope(|scope| scope.spawn(|| runtime.block_on(serve())).join());
     runtime.shutdown_background();
     outcome.unwrap_or_else(|panic| resume_unwind(panic))
 }
 
-/// A single thread needs no work-stealing scheduler, which costs about a tenth of the instructions of a small request.
+/// Builds the Tokio runtime. A single thread uses the current-thread scheduler, since work stealing
+/// costs about a tenth of the instructions of a small request.
 fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
     let threads = threads
         .or_else(|| std::env::var(THREADS_VARIABLE).ok()?.parse().ok())
@@ -120,14 +123,15 @@ fn build_runtime(threads: Option<NonZeroUsize>) -> io::Result<Runtime> {
 
 struct Worker {
     session: Session,
-    /// Ends the data plane, which then sends its sockets unless the worker stops.
+    /// Stops the data plane, which then returns its listeners for a handover, unless the worker is
+    /// shutting down.
     end: CancellationToken,
     listeners_rx: oneshot::Receiver<Listeners>,
-    /// See [`ListenerHandover::relieved`].
+    /// Cancelled once the next worker serves all ports; see [`ListenerHandover::relieved`].
     relieved: CancellationToken,
-    /// See [`ListenerHandover::outdated`].
+    /// Cancelled once this worker's routes are out of date; see [`ListenerHandover::outdated`].
     outdated: CancellationToken,
-    /// See [`ListenerHandover::home_moved`].
+    /// Cancelled once a service's home has moved; see [`ListenerHandover::home_moved`].
     home_moved: CancellationToken,
     acceptor: Acceptor,
     plane: JoinHandle<()>,
@@ -237,7 +241,7 @@ impl Worker {
             let has_moved = |view: &Arc<View>| handover::has_moved_home(&inherited, &view.routes);
             tokio::select! {
                 true = async { views_rx.wait_for(has_moved).await.is_ok() } => {}
-                // This worker has been replaced, too, and learns it from the next one.
+                // This worker has been replaced too, and its successor has reported the move.
                 () = home_moved.cancelled() => {}
                 _ = handover::previous_ends(&previous) => return,
             }
@@ -276,7 +280,7 @@ impl Worker {
         self.end.cancel();
         // Fails if the data plane has just stopped.
         let listeners = self.listeners_rx.await.unwrap_or_default();
-        // Only now: the last routes of the data plane would undo an exclusion.
+        // Start following only now: otherwise the data plane's last routes could undo an exclusion.
         sys::task::spawn(exclusions::follow(self.session.gossip_port, self.acceptor));
         let routes = self.session.views_tx.borrow().routes.clone();
         let state = HandoverState::of(&routes);
@@ -327,7 +331,7 @@ impl Session {
         write(&mut to, &hello).await.ok()?;
         // Complete a partly sent frame before the end, since the handover may follow on the same stream.
         let end = CancellationToken::new();
-        // Calls before the time of this agent would look like a peak.
+        // Discard the calls counted before this agent connected, which would look like a spike.
         self.meters.take(false);
         let (calls_tx, calls_rx) = mpsc::channel(1);
         let commands = async {
@@ -337,7 +341,8 @@ impl Session {
         let (wants_handover, ()) =
             tokio::join!(commands, self.send_updates(&mut to, calls_rx, &end));
         let stream = from.reunite(to).ok().filter(|_| wants_handover)?;
-        // The new worker may have ended while this one was frozen. The ports would then close.
+        // Abort the handover if the new worker exited while this one was frozen, as the ports would
+        // then close.
         let has_ended = matches!(
             rustix::net::recv(&stream, &mut [0], RecvFlags::DONTWAIT),
             Ok((0, _))

@@ -16,7 +16,7 @@ use tracing::warn;
 
 /// Maximum number of pending connections. Agents connect one after the other, rarely two at a time.
 const BACKLOG: i32 = 8;
-/// Pause after a failed accept.
+/// Delay after a failed accept.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
 /// Error of the control socket.
 #[derive(Debug, thiserror::Error)]
@@ -109,7 +109,7 @@ pub(super) async fn accept_trusted(
                 if failure.begins(Instant::now()) {
                     warn!(%error, "the proxy's control socket fails");
                 }
-                // The socket stays ready: without a pause the loop would spin.
+                // The listener stays ready after an error, so without a delay the loop would spin.
                 tokio::time::sleep(ACCEPT_PAUSE).await;
             }
         }

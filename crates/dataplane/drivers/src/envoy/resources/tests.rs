@@ -467,7 +467,7 @@ fn port_of_the_built_in_proxy_keeps_its_http_clusters_and_leads_them_there() {
             Placement::builtin(routes::Intake::Direct),
             Some("127.0.0.1:80"),
         ),
-        // The number belongs to a container.
+        // The port number belongs to a container.
         (BIND, Placement::Unserved, None),
     ] {
         let services = [web(1), draining(web(2)), db()];

@@ -44,7 +44,7 @@ impl ClientState {
 #[derive(Debug)]
 pub(super) struct RejectedResource {
     what: Rejection,
-    /// Whether the resource is being sent again and not answered yet.
+    /// Whether the resource is being retried, and the client has not yet ACKed or NACKed it.
     is_offered: bool,
     retry_at: Instant,
     backoff: Backoff,
@@ -74,7 +74,7 @@ pub(super) struct KindState {
     pub(super) pending: Option<(String, Vec<ResourceChange>)>,
     /// Resources that the client rejects.
     pub(super) refused: BTreeMap<Arc<str>, RejectedResource>,
-    /// Parts of rejected responses, to be sent separately.
+    /// Subsets of rejected responses, which are resent separately to find the rejected resource.
     pub(super) trials: VecDeque<BTreeSet<Arc<str>>>,
     /// Names that wait for another resource type, with the start of the wait.
     pub(super) waiting: BTreeMap<Arc<str>, Instant>,
@@ -169,7 +169,8 @@ impl KindState {
             .retain(|name, _| wildcard || names.contains(name));
     }
 
-    /// Returns whether all names must be checked.
+    /// Applies a state-of-the-world subscription, which replaces the names. Returns whether all
+    /// names must be rechecked.
     fn replace_names(&mut self, names: Vec<String>, is_first: bool) -> bool {
         let was_wildcard = self.wildcard;
         self.had_names |= !names.is_empty();
@@ -193,7 +194,8 @@ impl KindState {
         is_first || self.wildcard != was_wildcard
     }
 
-    /// Returns whether all names must be checked.
+    /// Applies a delta subscription, which adds and removes names. Returns whether all names must
+    /// be rechecked.
     fn change_names(&mut self, request: Request, is_first: bool) -> bool {
         let was_wildcard = self.wildcard;
         if is_first && request.names.is_empty() {
@@ -228,7 +230,7 @@ impl KindState {
         self.wildcard != was_wildcard
     }
 
-    /// The client itself drops resources after unsubscribing.
+    /// Forgets the unsubscribed names, whose resources the client drops by itself.
     fn forget_unwanted(&mut self) {
         if self.wildcard {
             return;
@@ -332,7 +334,7 @@ impl KindState {
         }
     }
 
-    /// Schedules rejected resources to be sent again when their pause is over.
+    /// Schedules rejected resources to be resent once their backoff has expired.
     pub(super) fn retry_rejected(&mut self, now: Instant) {
         for (name, refused) in &mut self.refused {
             if refused.retry_at <= now {

@@ -13,9 +13,9 @@ struct Client {
     /// Versions of the applied resources, by type and name.
     versions: [BTreeMap<String, String>; 3],
     wants_endpoints: BTreeSet<String>,
-    /// Versions that it rejects.
+    /// Resource versions that the client rejects.
     refuses: BTreeSet<(Kind, String)>,
-    /// Whether its error messages name the rejected resource.
+    /// Whether the client's error messages name the rejected resource.
     is_clear: bool,
     unanswered: VecDeque<Response>,
     refused_responses: usize,

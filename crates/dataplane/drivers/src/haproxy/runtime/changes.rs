@@ -53,8 +53,8 @@ pub(super) async fn send(
     Err(HaproxyError::Refused(refusal))
 }
 
-/// Deletes servers that receive no new connections, once their last connection has ended. Ends these connections if the
-/// server's host acknowledges nothing.
+/// Deletes disabled servers once their last connection has closed. If the server's host has stopped
+/// acknowledging packets, kills those connections.
 async fn delete_idle_servers(
     session: &mut AdminSession,
     observed: &mut ObservedState,

@@ -40,7 +40,7 @@ use crate::haproxy::{
 use sys::backoff::Backoff;
 use sys::lock;
 
-/// Time for which the socket of a running HAProxy may have no listener.
+/// How long a running HAProxy's admin socket may refuse connections before HAProxy is replaced.
 const UNREACHABLE_MAX: Duration = Duration::from_secs(1);
 /// Time after a reload during which the replaced worker may still answer at the socket.
 const REPLACED_WITHIN: Duration = Duration::from_secs(2);
@@ -53,7 +53,7 @@ const START_PAUSE_MAX: Duration = Duration::from_secs(8);
 /// Maximum number of starts and reloads in one reconciliation.
 const PASSES_MAX: usize = 4;
 
-/// Outcome of a pass. It continues with another one after a start or reload.
+/// Outcome of one reconciliation pass. `Continue` requests another pass, after a start or reload.
 type Pass = Result<ControlFlow<()>, HaproxyError>;
 
 /// State of runtime mode.
@@ -66,7 +66,7 @@ pub(in crate::haproxy) struct RuntimeMode {
     reserved: BTreeSet<u16>,
     lock: Option<fs::File>,
     wanted: DesiredBackends,
-    /// Process ID of the worker and its state, if the last pass has brought it to the desired one.
+    /// The worker's PID and state, if the last pass brought it to the desired state.
     observed: Option<(u32, ObservedState)>,
     /// Layout of the HAProxy that ran last; `None` until this agent has seen one.
     layout: Option<Layout>,
@@ -243,8 +243,9 @@ impl RuntimeMode {
         let missing: Vec<u16> = wanted.filter(|port| !layout.covers(*port)).collect();
         let has_closed = !lock(&self.ports.closed).is_empty();
         let occupies = has_closed || self.reserved.iter().any(|port| layout.covers(*port));
-        // A reload closes idle connections of clients, which the end of logging does not justify. While reloads pause,
-        // logging delays no confirmation of routes.
+        // A reload closes idle client connections, so logging is switched off only while HAProxy is
+        // idle. During the reload backoff, a logging change must not delay the confirmation of
+        // routes.
         let switches_log = layout.is_silent == haproxy.has_syslog
             && (haproxy.has_syslog || worker.is_idle)
             && self.reloads.pending().is_none();
@@ -323,7 +324,7 @@ impl RuntimeMode {
         let is_running = process.master().is_some();
         haproxy.status.is_running = Some(is_running);
         match self.starts.pending() {
-            // The status keeps the error that caused the pause.
+            // Defer, so that the status keeps the error that caused the backoff.
             Some(due) if haproxy.status.trouble.is_some() => {
                 return Err(HaproxyError::Deferred(due));
             }
@@ -385,7 +386,8 @@ impl RuntimeMode {
         Ok(())
     }
 
-    /// Ends the control. HAProxy keeps running, or finishes its connections if the agent leaves the cluster.
+    /// Stops controlling HAProxy. It keeps running, or drains and exits if the agent leaves the
+    /// cluster.
     pub(in crate::haproxy) fn end(&mut self, process: &Process, leaving: bool) {
         if let Err(error) = self.update_start_files(process) {
             warn!(%error, "cannot update HAProxy's files");

@@ -28,7 +28,7 @@ use crate::haproxy::{
 pub(super) const STATISTICS_PORT: u16 = 3212;
 /// Version of the configuration format. A new version makes the agent replace a running configuration.
 const FORMAT: u32 = 3;
-/// Number of concurrent connections, if the descriptors certainly suffice for it.
+/// The `maxconn` to use if the descriptor limit certainly allows it.
 const CONNECTIONS_MAX: u64 = 16_384;
 
 /// Settings from which a layout is computed.
@@ -66,11 +66,11 @@ pub(super) struct Layout {
     /// Number of pools of each kind.
     pub(super) http: u16,
     pub(super) tcp: u16,
-    /// Whether HAProxy can use the port of the statistics page.
+    /// Whether the port of the statistics page is available to HAProxy.
     pub(super) has_statistics: bool,
     /// Maximum number of concurrent connections, or `CONNECTIONS_AUTOMATIC`.
     pub(super) connections: u64,
-    /// Number of threads, if HAProxy must not choose it.
+    /// Number of threads; `None` lets HAProxy choose.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) threads: Option<u64>,
     /// Whether HAProxy sends nothing to syslog.
@@ -173,7 +173,8 @@ impl Layout {
 
     /// Returns the description that only a HAProxy with this layout reports.
     pub(super) fn description(&self) -> String {
-        // Earlier builds do not know `is_silent`, and have to recognize the layout after a downgrade.
+        // Exclude `is_silent`: earlier builds do not know it, and must recognize the layout after a
+        // downgrade.
         let mut layout = self.clone();
         layout.is_silent = false;
         let text = serde_json::to_string(&layout).unwrap_or_default();
@@ -187,7 +188,8 @@ pub(super) const DESCRIPTION_PREFIX: &str = "sidecar-runtime-";
 /// Checks whether a listener can bind this address now.
 ///
 /// # Errors
-/// The system's error: in use if another program listens there, on this or on all addresses.
+/// The error from `bind`: `AddrInUse` if another process listens on this address or on the
+/// wildcard.
 pub(crate) fn probe(address: SocketAddr) -> io::Result<()> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, None)?;
     // As in HAProxy: closed connections do not block the port.

@@ -15,10 +15,10 @@ use crate::haproxy::{
 
 /// Timeout for a new worker. With thousands of ports it takes a fraction of a second.
 const START_TIMEOUT: Duration = Duration::from_secs(20);
-/// Pause between two connections to a HAProxy that starts.
+/// Delay between connection attempts to a HAProxy that is starting.
 pub(super) const READY_PAUSE: Duration = Duration::from_millis(10);
-/// Time after a start until the process can be found, and after a reload until its failure can be asked
-/// for. HAProxy writes its pid file at the end of its start.
+/// Grace period before a start or reload is checked for failure. HAProxy writes its pid file only
+/// at the end of its startup.
 const FOUND_WITHIN: Duration = Duration::from_millis(500);
 /// Oldest version that can add servers over its socket.
 const VERSION_MIN: (u32, u32) = (2, 6);
@@ -44,7 +44,8 @@ impl Process {
         old: u32,
         layout: &Layout,
     ) -> Result<(), HaproxyError> {
-        // The master executes its program again, and has neither a pid file nor a command line for a moment.
+        // Look up the master first: it re-executes itself, and briefly has neither a pid file nor a
+        // command line.
         let master = self.master();
         let replaced = UnreachableWorkers::of(master.as_slice());
         self.reload().await?;
@@ -63,15 +64,16 @@ impl Process {
         }
     }
 
-    /// From version 2.7 on, the master answers when the new worker runs or has failed. Before, it closes
-    /// the connection at once.
+    /// Asks the master to reload. Since HAProxy 2.7, it responds once the new worker runs or has
+    /// failed; older versions close the connection at once.
     async fn reload(&self) -> Result<(), HaproxyError> {
         self.verify(&self.config.config_file).await?;
         let socket = self.config.dir.join(MASTER_SOCKET);
         let deadline = Instant::now() + START_TIMEOUT;
         let response = loop {
             match send_to_master(&socket, "reload", START_TIMEOUT).await {
-                // The master executes its program again after a start and a reload, and listens later.
+                // The master re-executes itself after a start or reload, and does not listen until
+                // then.
                 Err(error) if error.is_absence() && Instant::now() < deadline => {
                     sleep(READY_PAUSE).await;
                 }

@@ -29,15 +29,15 @@ const NAME_BYTES_MAX: usize = 120;
 pub(super) enum PoolKind {
     /// HTTP requests, including WebSockets.
     Http,
-    /// gRPC requests to the service of the HTTP pool with the same number. They need HTTP/2, which a server of HAProxy
-    /// speaks always or never.
+    /// gRPC requests to the service of the HTTP pool with the same number. They need a pool of
+    /// their own because they need HTTP/2, which a HAProxy server uses either always or never.
     Grpc,
     /// TCP streams.
     Tcp,
 }
 
 impl PoolKind {
-    /// Additional words of its servers.
+    /// Returns the extra options for this pool's `server` lines.
     pub(super) fn server_options(self) -> &'static str {
         match self {
             Self::Grpc => " proto h2",
@@ -61,7 +61,8 @@ impl Pool {
         http.chain(of(PoolKind::Tcp, tcp))
     }
 
-    /// The pools that have the servers of a ServicePort which leads to this one.
+    /// Returns this pool and, for an HTTP pool, its gRPC counterpart. Both hold the servers of the
+    /// same ServicePort.
     pub(super) fn with_grpc(self) -> impl Iterator<Item = Self> {
         let grpc = (self.kind == PoolKind::Http).then_some(Self {
             kind: PoolKind::Grpc,
@@ -94,7 +95,7 @@ impl FromStr for Pool {
         };
         let number = digits.parse().map_err(|_| ())?;
         let pool = Self { kind, number };
-        // `h007` and `h+7` are not names made here.
+        // Reject non-canonical names such as `h007` and `h+7`, which this module never generates.
         if pool.to_string() == text {
             Ok(pool)
         } else {
@@ -109,7 +110,7 @@ pub(super) struct DesiredServer {
     /// `<Hostname>-<ID>`, sanitized.
     pub(super) name: String,
     pub(super) address: SocketAddr,
-    /// HAProxy's maximum is 256.
+    /// Load-balancing weight. HAProxy's maximum is 256.
     pub(super) weight: u8,
 }
 
@@ -169,7 +170,8 @@ fn reduced(text: &str) -> String {
 /// Current state of a server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ObservedServer {
-    /// `None` if the address is not an IP address with port. Servers made here always have one.
+    /// The server's address; `None` if it is not an IP address with port. Servers added by the
+    /// agent always have one.
     pub(super) address: Option<SocketAddr>,
     pub(super) weight: u16,
     pub(super) state: ServerState,
@@ -202,7 +204,8 @@ pub(super) struct ObservedState {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum RuntimeCommand {
     AddServer(Pool, String, SocketAddr, u8),
-    /// Needed after [`RuntimeCommand::AddServer`], because new servers start in maintenance.
+    /// Enables a server. Needed after [`RuntimeCommand::AddServer`], because new servers start in
+    /// maintenance.
     Enable(Pool, String),
     SetWeight(Pool, String, u8),
     AddPort(u16, Pool),
@@ -211,7 +214,7 @@ pub(super) enum RuntimeCommand {
     DeleteStray(String),
     /// Stops new connections. Existing ones continue.
     Disable(Pool, String),
-    /// Rejected by HAProxy while the server has connections.
+    /// Deletes a server. HAProxy rejects this while the server has connections.
     DeleteServer(Pool, String),
 }
 
@@ -260,7 +263,7 @@ impl fmt::Display for RuntimeCommand {
 pub(super) struct Plan {
     /// Commands that establish the desired state.
     pub(super) changes: Vec<RuntimeCommand>,
-    /// Commands that delete servers without new connections. Each may have to wait for the last
+    /// Commands that delete disabled servers. Each may have to wait for the server's last
     /// connection.
     pub(super) cleaning: Vec<RuntimeCommand>,
     /// Wanted ServicePorts without a pool, for now: `changes` may free pools for the next plan.
@@ -365,7 +368,7 @@ fn assign_pools(
     let is_free = |pool: &Pool| !led_to.contains(pool) && !taken.contains(pool);
     let free = observed.pools.iter().filter(|(pool, _)| is_free(pool));
     let (mut empty, mut used): (Vec<_>, Vec<_>) = free.partition(|(_, servers)| servers.is_empty());
-    // Pools are taken from the end.
+    // Pools are popped from the end, so reverse the list to use the lowest numbers first.
     empty.reverse();
     for (port, desired_backend) in wanted {
         if placed.contains_key(port) {

@@ -17,8 +17,8 @@ use sys::lock;
 #[derive(Debug, Clone, Default)]
 pub(in crate::haproxy) struct OpenPorts {
     pub(super) open: Arc<Mutex<Vec<RangeInclusive<u16>>>>,
-    /// Those whose sockets were closed for a container. The next HAProxy process opens them again, unless a container has
-    /// them.
+    /// Ports whose sockets were closed so that a container could publish them. The next HAProxy
+    /// process reopens them, unless a container has them.
     pub(super) closed: Arc<Mutex<BTreeSet<u16>>>,
     /// Notified after a start or reload, during which a container may have been created.
     pub(super) opened: Arc<Notify>,
@@ -51,8 +51,8 @@ impl OpenPorts {
     }
 }
 
-/// Ports at which HAProxy must not listen, because a container of this host publishes them, or may do so in a moment. A
-/// port with a route stays until that is known.
+/// Returns the ports at which HAProxy must not listen, because a container on this host publishes
+/// them or may be about to. A port with a route is kept until the container is known to publish it.
 pub(in crate::haproxy) fn needed_by_containers(view: &View) -> BTreeSet<u16> {
     let published = view.host.published.iter();
     let published = published.filter(|(protocol, _)| *protocol == Protocol::Tcp);

@@ -29,7 +29,8 @@ const CONFIG: &str = "haproxy.cfg";
 const MAP_FILE: &str = "ports.map";
 pub(crate) const LOCK_FILE: &str = "lock";
 const LAYOUT: &str = "layout.json";
-/// Condition for gRPC requests. Those of gRPC-Web have another type, and most of its servers support only HTTP/1.1.
+/// HAProxy condition that matches gRPC requests. It excludes gRPC-Web, which has another content
+/// type and whose servers mostly support only HTTP/1.1.
 const IS_GRPC: &str = "req.fhdr(content-type) -m reg ^application/grpc([+;]|$)";
 
 /// Adds the path to an error.
@@ -161,20 +162,22 @@ fn global(layout: &Layout) -> String {
         text += &format!("    nbthread {threads}\n");
     }
     if !layout.is_silent {
-        // The last word lowers the severity of a service without instances from emergency, which syslog prints on all
-        // terminals.
+        // The trailing `err` caps the severity. Otherwise a service without instances is logged as
+        // an emergency, which syslog prints on all terminals.
         text += "    log 127.0.0.1 local0 debug err\n    log 127.0.0.1 local1 notice err\n";
     }
-    // From HAProxy 3.3 on, a worker is killed with its connections after 50 reloads by default. A gRPC stream has a
-    // connection to its server for itself where HAProxy can do that: one that is read slowly would delay the others.
+    // Raise `mworker-max-reloads`: since HAProxy 3.3, by default a worker is killed with its
+    // connections after 50 reloads. Where supported, give each gRPC stream its own server
+    // connection, so that a slow reader does not delay the others.
     text + ".if version_atleast(2.8)\n    tune.h2.be.max-concurrent-streams 1\n.endif\n    \
             mworker-max-reloads 2147483647\n    \
             stats socket unix@admin.sock mode 660 level admin expose-fd listeners\n    \
             stats timeout 1m\n\n"
 }
 
-/// One frontend for all ports. The map gives the pool of each port; connections to other ports are
-/// rejected. A gRPC client may pause for long within a request, and no client between requests.
+/// Renders the single frontend for all ports. The map gives the pool of each port; connections to
+/// other ports are rejected. The client timeout is long because a gRPC client may be idle within a
+/// request; between requests the timeout is short.
 fn frontend(layout: &Layout) -> String {
     let mut text = String::from("frontend sidecar\n    mode tcp\n");
     for range in &layout.open {

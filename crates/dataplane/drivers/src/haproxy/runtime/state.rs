@@ -18,11 +18,11 @@ const FORCED_MAINTENANCE: u8 = 0x01;
 pub(in crate::haproxy) struct WorkerIdentity {
     /// Process ID of the worker.
     pub(in crate::haproxy) pid: u32,
-    /// Time since its start, in whole seconds.
+    /// The worker's uptime, in whole seconds.
     pub(in crate::haproxy) uptime: Duration,
-    /// Major and minor number of its version; zero if they are unknown.
+    /// HAProxy's major and minor version; zero if unknown.
     pub(in crate::haproxy) version: (u32, u32),
-    /// `description` of its configuration.
+    /// The `description` in the worker's configuration.
     pub(super) description: String,
     /// Whether the worker has no connection of a client.
     pub(super) is_idle: bool,
@@ -98,7 +98,7 @@ pub(super) async fn read_part(
     Ok(())
 }
 
-/// Returns the ServicePorts that lead to pools, by pool name, with the pools for gRPC.
+/// Maps each pool name, including the gRPC pools, to the ServicePort that is routed to it.
 pub(in crate::haproxy) async fn ports_of_pools(
     session: &mut AdminSession,
 ) -> Result<HashMap<String, u16>, SocketError> {
