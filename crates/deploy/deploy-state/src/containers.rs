@@ -1,4 +1,5 @@
-//! The containers of Compose projects, for the comparison with what a deploy has placed on this host.
+//! Lists the containers of Compose projects, to compare them with what a deploy placed on this
+//! host.
 
 use std::{
     collections::BTreeSet,
@@ -19,22 +20,22 @@ use discovery::docker::{
 pub struct DeployedContainer {
     pub id: String,
     pub name: String,
-    /// The name that its project has in Compose.
+    /// The Compose project name.
     pub project: String,
-    /// Empty for a stand-in.
+    /// The Compose service name; empty for a stand-in.
     pub service: String,
     /// Short ID of its image.
     pub image: String,
     /// Whether a rollback has created it from a snapshot.
     pub is_restored: bool,
     pub state: RunState,
-    /// The status of its instance, which the caller fills in.
+    /// The status of the container's service instance. Filled in by the caller.
     pub instance: Option<Status>,
-    /// Whether it has stopped for lack of memory.
+    /// Whether the container was OOM-killed.
     pub is_out_of_memory: bool,
-    /// Set if Docker has restarted it or is about to, as far as the [`History`] goes.
+    /// Set if Docker has restarted the container or is about to, within the requested [`History`].
     pub restart: Option<Restart>,
-    /// The time since its last start; zero if the [`History`] does not include that.
+    /// Time since the container last started; zero if that is outside the requested [`History`].
     pub uptime: Duration,
 }
 
@@ -42,11 +43,11 @@ pub struct DeployedContainer {
 pub enum RunState {
     #[default]
     Running,
-    /// Its `healthcheck` fails.
+    /// The container's Docker `healthcheck` is failing.
     Unhealthy,
     Paused,
     Restarting,
-    /// With the exit code, unless it never started.
+    /// Holds the exit code, or `None` if the container never started.
     Stopped(Option<i64>),
 }
 
@@ -76,7 +77,7 @@ impl DeployedContainer {
         matches!(self.state, RunState::Stopped(_))
     }
 
-    /// Whether it has stopped with an error, and not with the exit code of a stop signal.
+    /// Whether the container exited with an error, as opposed to being stopped by a signal.
     pub fn has_crashed(&self) -> bool {
         let RunState::Stopped(Some(code)) = self.state else {
             return false;
@@ -85,11 +86,11 @@ impl DeployedContainer {
     }
 }
 
-/// Lists the containers of these projects, running or not. `remembered` returns the last run of a container by its ID, in case
-/// the engine no longer has the events.
+/// Lists the containers of these projects, running or not. `remembered` looks up a container's last
+/// run by ID, in case Docker no longer has the events.
 ///
 /// # Errors
-/// When the engine does not answer.
+/// Fails if the Docker daemon does not respond.
 pub async fn containers(
     client: &DockerClient,
     projects: &[&str],
@@ -142,7 +143,8 @@ pub async fn containers(
     Ok(found)
 }
 
-/// Returns those of these projects that have an unused network. `down` would have removed it, unlike `docker rm`.
+/// Returns the projects that still have an unused network. `down` would have removed the network,
+/// whereas `docker rm` leaves it.
 pub async fn with_unused_network<'a>(
     client: &DockerClient,
     projects: &[&'a str],
@@ -151,7 +153,7 @@ pub async fn with_unused_network<'a>(
     if projects.is_empty() {
         return found;
     }
-    // A filter in front of the socket may refuse these requests.
+    // A Docker socket proxy may deny these requests.
     for network in client.networks().await.unwrap_or_default() {
         if let Some(project) = projects
             .iter()
@@ -187,7 +189,7 @@ async fn restart(
     remembered: Option<LastRun>,
 ) -> Option<Restart> {
     let count = Some(container.restart_count).filter(|count| *count > 0)?;
-    // The engine's events come first, since the caller's may lag behind.
+    // Prefer Docker's events, since the `remembered` run may be out of date.
     let mut last_run = client.last_run(&container.id).await;
     if last_run.duration.is_none() {
         last_run = remembered.unwrap_or(last_run);

@@ -6,16 +6,18 @@ use crate::{Remark, parse_switch};
 
 pub(crate) const STICKY: &str = "Sticky";
 pub(crate) const BACKUP: &str = "SidecarBackup";
-/// Its name in 0.4.0, which backup tools use too. Only a true value is ours, and only without [`BACKUP`].
+/// The name of [`BACKUP`] in version 0.4.0. Backup tools use this label too, so it only counts if
+/// its value is true and [`BACKUP`] is not set.
 pub(crate) const PLAIN_BACKUP: &str = "Backup";
 pub(crate) const ON_UNHEALTHY: &str = "OnUnhealthy";
 pub(crate) const SETTINGS: [&str; 4] = [STICKY, BACKUP, PLAIN_BACKUP, ON_UNHEALTHY];
 /// Maximum length of a value in messages, in characters.
 const VALUE_CHARS_MAX: usize = 80;
 
-/// Adds the settings to a record, and returns their mistakes. `value` looks a setting up.
+/// Applies the load-balancing settings to a service record, and returns a diagnostic for each
+/// invalid one. `value` looks up a setting by name.
 ///
-/// A record without an offered port gets none.
+/// A record that offers no port is left unchanged.
 pub(crate) fn apply<'a>(
     service: &mut Service,
     value: impl Fn(&str) -> Option<&'a str>,
@@ -50,7 +52,7 @@ pub(crate) fn apply<'a>(
     mistakes
 }
 
-/// The error has the valid values, and the one that was probably meant.
+/// Applies one setting. On error, returns the valid values and the one that was probably meant.
 fn set(
     traits: &mut Traits,
     name: &str,

@@ -7,16 +7,16 @@ use std::net::{IpAddr, SocketAddr};
 
 pub use docker::HostAddress;
 
-/// A TCP port of the host that leads to a container.
+/// A published TCP port: a host port that Docker forwards to a container.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct Binding {
     /// The port inside the container.
     pub container_port: u16,
-    /// The addresses of the host.
+    /// The host addresses on which the port is published.
     pub host: HostAddress,
     /// The port on the host.
     pub port: u16,
-    /// The container's own addresses to which the engine forwards; empty if the engine lists none.
+    /// The container IPs that Docker forwards to; empty if Docker lists none.
     pub container_ips: Vec<IpAddr>,
 }
 

@@ -1,7 +1,8 @@
-//! Containers of this host by address and control group, to name the callers of services. Pure.
+//! Maps IP addresses and cgroups to this host's containers, to identify the callers of services.
+//! Pure.
 //!
-//! Engines give the address of a stopped container to the next one at once, and calls are read seconds after they were made.
-//! So each address has a history of leases.
+//! Docker reuses a stopped container's IP address immediately, and traffic is attributed seconds
+//! after it happened. Each address therefore keeps a history of leases.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -9,7 +10,7 @@ use std::{
     time::{Duration, SystemTime},
 };
 
-/// Time for which an ended lease stays, and the maximum number of them.
+/// How long finished leases are kept, and how many of them at most.
 const ENDED_TTL: Duration = Duration::from_secs(300);
 const ENDED_MAX: usize = 4096;
 
@@ -27,10 +28,10 @@ pub enum Origin {
     ControlGroup(u64),
 }
 
-/// Time in which one container had an origin.
+/// The period during which one container held an IP address or cgroup.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Lease {
-    /// Full ID.
+    /// Full container ID.
     container: String,
     name: String,
     since: SystemTime,
@@ -40,10 +41,10 @@ struct Lease {
 /// Current state of a running container.
 #[derive(Debug)]
 pub(crate) struct Running {
-    /// Name of its service.
+    /// The container's service name.
     pub(crate) name: String,
     pub(crate) origins: BTreeSet<Origin>,
-    /// Earliest time at which it can have got those of them that are new.
+    /// The earliest time at which the container can have acquired any new entry of `origins`.
     pub(crate) since: SystemTime,
 }
 
@@ -53,7 +54,7 @@ impl Containers {
         let leases = self.leases.get(&Origin::Address(ip))?.iter();
         let covering = leases
             .filter(|lease| lease.since <= time && lease.until.is_none_or(|until| time <= until));
-        // The end of a lease is exact, its beginning may be too early.
+        // A lease's end time is exact, but its start time may be too early.
         let earliest = covering.min_by_key(|lease| (lease.until.is_none(), lease.until));
         earliest.map(|lease| lease.name.as_str())
     }
@@ -64,13 +65,14 @@ impl Containers {
         leases.last().map(|lease| lease.name.as_str())
     }
 
-    /// Returns whether a container shares the network of the host. It may be stopped, or about to start.
+    /// Returns whether any container uses host networking, including stopped ones and those about
+    /// to start.
     pub fn has_host_network(&self) -> bool {
         self.has_host_network
     }
 
-    /// Records the state of these containers, by full ID. If the list `is_complete`, all others have ended. Returns whether
-    /// that is a change.
+    /// Records the running containers, keyed by full ID. If `is_complete`, all other containers
+    /// have exited. Returns whether anything changed.
     pub(crate) fn update(
         &mut self,
         running: &BTreeMap<&str, Running>,
@@ -111,7 +113,8 @@ impl Containers {
         self.expire(now) || is_changed
     }
 
-    /// Records the end of a container, which an update may have noticed with a later time. Returns whether that is a change.
+    /// Ends a container's leases at `time`, replacing any later end time that [`Self::update`] has
+    /// recorded. Returns whether anything changed.
     pub(crate) fn end(&mut self, id: &str, time: SystemTime) -> bool {
         let leases = self.leases.values_mut().flatten();
         let mut is_changed = false;
@@ -173,7 +176,8 @@ mod tests {
         let mut containers = Containers::default();
         assert!(containers.update(&running("job", 7, 10), false, at(11)));
         assert!(!containers.update(&running("job", 7, 10), true, at(12)));
-        // A listing shows the successor before the event of the end is read. It was created long before its start.
+        // A listing shows the next container before the old one's exit event is read. The new
+        // container was created long before it started.
         containers.update(&running("web", 8, 5), true, at(30));
         assert!(containers.end("job", at(20)));
         assert!(!containers.end("job", at(21)));

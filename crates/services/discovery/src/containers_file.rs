@@ -1,9 +1,11 @@
-//! Facts about containers on disk, for a next agent that does not reach the engine at first.
+//! Persists container state, for an agent that restarts while the Docker daemon is unreachable.
 //!
-//! That agent gets the records of its instances from the cluster. The proxy connects to their addresses only if it can test
-//! their residences. At a boot it routes before the engine starts, and has to leave the published ports to their containers.
+//! The restarted agent gets the records of its own instances from the cluster, but the proxy only
+//! connects to a container's IP if it can verify that the container still owns it. At boot, the
+//! proxy also starts before Docker, and must not bind the ports that containers publish.
 //!
-//! The file also has the addresses of the DNS names in the static file, for a next agent that starts while DNS is down.
+//! The file also caches the resolved addresses of the DNS names in the static file, in case DNS is
+//! down when the agent restarts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,10 +31,10 @@ const FILE: StateFile = StateFile {
     loss: "unpublished ports are refused until Docker responds",
 };
 
-/// Facts of [`LocalHost`] that only the engine or DNS can tell.
+/// The parts of [`LocalHost`] that can only be learned from the Docker daemon or from DNS.
 #[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct StoredContainers {
-    /// The numbers of processes and interfaces begin anew with each start of the kernel.
+    /// The kernel's boot ID. PIDs and interface indexes are only valid within one boot.
     boot: String,
     containers: BTreeMap<String, PrivateContainer>,
     #[serde(default)]
@@ -42,14 +44,14 @@ pub struct StoredContainers {
 }
 
 impl StoredContainers {
-    /// Copies the facts to `host`.
+    /// Copies the stored state into `host`.
     pub fn restore(&self, host: &mut LocalHost) {
         host.containers.clone_from(&self.containers);
         host.published.clone_from(&self.published);
         host.static_addresses.clone_from(&self.static_addresses);
     }
 
-    /// Takes the facts of `host`, and returns whether they differ.
+    /// Copies the state from `host`, and returns whether it changed.
     fn update(&mut self, host: &LocalHost) -> bool {
         let differs = self.containers != host.containers
             || self.published != host.published
@@ -63,7 +65,8 @@ impl StoredContainers {
     }
 }
 
-/// Loads the facts that the previous agent stored and that still hold. Blocks.
+/// Loads the state saved by the previous agent. Containers from an earlier boot are dropped.
+/// Blocks.
 pub fn load(directory: &StateDirectory) -> StoredContainers {
     let mut stored: StoredContainers = directory.load_json(FILE).unwrap_or_default();
     let boot = boot_id();
@@ -73,7 +76,7 @@ pub fn load(directory: &StateDirectory) -> StoredContainers {
     StoredContainers { boot, ..stored }
 }
 
-/// Stores each change of the `stored` facts until `shutdown`.
+/// Saves the state to disk whenever it changes, until `shutdown`.
 pub async fn keep(
     directory: StateDirectory,
     mut stored: StoredContainers,

@@ -1,4 +1,5 @@
-//! Sources of this host's instances. All send the same events; none depends on another.
+//! Discovers this host's service instances from Docker, Kubernetes or a static file. All sources
+//! send the same events, and none depends on another.
 
 mod balancing;
 pub mod binding;
@@ -45,12 +46,12 @@ impl SourceName {
     /// All sources.
     pub const ALL: [Self; 3] = [Self::Docker, Self::Kubernetes, Self::Static];
 
-    /// The source with this name. The document of a later agent may name one that this version lacks.
+    /// Parses a source name. `None` for an unknown one, which a newer agent's response may contain.
     pub fn from_name(name: &str) -> Option<Self> {
         Self::ALL.into_iter().find(|source| source.as_str() == name)
     }
 
-    /// Its name as the part of a problem.
+    /// The component name under which the source's problems are reported.
     pub fn part(self) -> &'static str {
         match self {
             Self::Docker => "docker",
@@ -59,7 +60,7 @@ impl SourceName {
         }
     }
 
-    /// What the agent reads, for people.
+    /// A human-readable description of what the source reads.
     pub fn description(self) -> &'static str {
         match self {
             Self::Docker => "the Docker daemon",
@@ -68,7 +69,7 @@ impl SourceName {
         }
     }
 
-    /// Its name in variables and documents.
+    /// The source's name in environment variables and API responses.
     pub fn as_str(self) -> &'static str {
         match self {
             Self::Docker => "docker",
@@ -81,14 +82,15 @@ impl SourceName {
 /// An instance as its source describes it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Instance {
-    /// Identity, ports and mode. Status is [`catalog::Status::Unknown`] and `updated` is
-    /// [`Timestamp::EPOCH`]: health and the catalog's writer fill them.
+    /// Identity, ports and proxy mode. The status is [`catalog::Status::Unknown`] and `updated` is
+    /// [`Timestamp::EPOCH`]; the health checker and the catalog writer fill them in.
     pub service: Service,
-    /// The ports as the static file has them, if `service` has addresses in place of their DNS names.
+    /// The ports as written in the static file, if `service` has their DNS names resolved to
+    /// addresses.
     pub written_ports: Option<Vec<Port>>,
-    /// Health check, as configured by its owner.
+    /// The health check, as the user configured it.
     pub check: CheckSpec,
-    /// Result of the engine's own check; `None` without one.
+    /// Result of Docker's health check, or a pod's readiness; `None` if there is neither.
     pub engine_health: Option<EngineHealth>,
     /// URL that receives every change in the cluster.
     pub listener: Option<String>,
@@ -96,24 +98,26 @@ pub struct Instance {
     pub bindings: Vec<Binding>,
     /// TCP ports inside a container, published or only exposed; empty for other instances, and for a worker that uses none.
     pub container_ports: BTreeSet<u16>,
-    /// Listening TCP sockets of a container of a project, if the agent sees them.
+    /// The listening TCP sockets of a project's container, if the agent can see them.
     pub sockets: Vec<SocketAddr>,
     /// The network of a container that does not share that of the agent.
     pub own_network: Option<OwnNetwork>,
-    /// Whether it is a container without a service name and without any of our labels. Its owner has not asked for
-    /// discovery, so nothing about it is a problem.
+    /// Whether this is a container with no service name and no Sidecar labels. The user has not
+    /// asked for it to be discovered, so no problems are reported about it.
     pub is_unlabelled: bool,
-    /// Whether it is stopping or paused: it serves only if its service has no other instance.
+    /// Whether the instance is stopping or paused. It then only gets traffic if its service has no
+    /// other instance.
     pub is_leaving: bool,
-    /// Its crash, until it starts again: it is shown if its service has no other instance.
+    /// Set from a crash until the container starts again. A crashed instance is only shown if its
+    /// service has no other instance.
     pub crash: Option<Crash>,
     /// Compose project of a container.
     pub project: Option<String>,
-    /// The same with its service, such as `shop/db`.
+    /// Compose project and service of a container, such as `shop/db`.
     pub compose_service: Option<String>,
     /// Name of a container.
     pub container_name: Option<String>,
-    /// Advice for the problems of its check.
+    /// Troubleshooting hints to include in health check problems.
     pub guidance: Guidance,
 }
 
@@ -140,8 +144,9 @@ impl Instance {
         }
     }
 
-    /// Names that a container passes on to its replacement: its own, and that of its Compose service. Only the latter has a
-    /// slash. A static service with DNS names passes on its ports, as `NAME:PORT`.
+    /// Returns the names by which a replacement of this instance is recognised: the container name
+    /// and the Compose service (only the latter contains a slash). For a static service with DNS
+    /// names, returns its ports as `NAME:PORT`.
     pub fn container_names(&self) -> Vec<String> {
         let names = self.container_name.iter().chain(&self.compose_service);
         let ports = self.written_ports.iter().flatten();
@@ -159,33 +164,33 @@ impl Instance {
     }
 }
 
-/// The network of a container, in which `localhost` is not the host.
+/// A container's own network namespace, in which `localhost` is not the host.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OwnNetwork {
-    /// Names by which other containers find it, in lower case.
+    /// Names by which other containers resolve the container, in lower case.
     pub names: Vec<String>,
-    /// Its addresses; empty if the engine lists none.
+    /// The container's addresses; empty if Docker lists none.
     pub addresses: Vec<IpAddr>,
-    /// Ports of the host that lead to it, sorted.
+    /// The host ports that the container publishes, sorted.
     pub published: Vec<u16>,
 }
 
-/// The end of a container that was not stopped on purpose.
+/// The exit of a container that was not stopped on purpose.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Crash {
-    /// Exit code of its first process; never 0.
+    /// Exit code of the main process; never 0.
     pub exit_code: i64,
-    /// Whether the engine has reported a lack of memory in that run.
+    /// Whether Docker reported an OOM kill during that run.
     pub is_out_of_memory: bool,
     /// Name of the container.
     pub container: String,
-    /// Time of the end, by the engine's clock.
+    /// Time of the exit, by the Docker daemon's clock.
     pub ended: Timestamp,
-    /// For a container that the engine removes by itself (`--rm`): the end of its announcement.
+    /// For a `--rm` container, the time until which the crash stays announced.
     pub kept_until: Option<tokio::time::Instant>,
 }
 
-/// The cause, and the command that shows more.
+/// Shows the exit code, and the command that prints the container's log.
 impl fmt::Display for Crash {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let (exit, container) = (
@@ -199,7 +204,7 @@ impl fmt::Display for Crash {
     }
 }
 
-/// Completes a sentence about a container that has exited.
+/// Describes an exit as `exited with code N`, to follow a container's name in a sentence.
 pub fn describe_exit(code: i64, is_out_of_memory: bool) -> String {
     let reason = if is_out_of_memory {
         " (out of memory)"
@@ -236,7 +241,7 @@ pub struct CheckSpec {
     pub fall: Option<String>,
 }
 
-/// Without the password of a URL.
+/// Redacts credentials in URLs.
 impl fmt::Debug for CheckSpec {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("CheckSpec")
@@ -275,7 +280,8 @@ pub fn listener_url(ip: &str, port: u16) -> String {
     format!("http://{host}:{port}/sidecar/update")
 }
 
-/// The value of a label that is true or false, in any case; `None` for any other value.
+/// Parses a boolean label value (true/yes/1 or false/no/0), ignoring case; `None` for any other
+/// value.
 pub fn parse_switch(text: &str) -> Option<bool> {
     match text.trim().to_ascii_lowercase().as_str() {
         "true" | "yes" | "1" => Some(true),
@@ -284,11 +290,12 @@ pub fn parse_switch(text: &str) -> Option<bool> {
     }
 }
 
-/// Characters that quote or open something in pages, templates or configurations, and that no
-/// service needs in its name.
+/// Characters that are special in HTML, templates or configuration files, and that no service name
+/// needs.
 const FORBIDDEN_CHARS: [char; 11] = ['<', '>', '"', '\'', '`', '{', '}', '\\', ';', '#', '$'];
 
-/// A text of a service with such a character or an invisible one, and that character.
+/// Finds a forbidden or invisible character in a service's name, proxy mode or image. Returns that
+/// field's value and the character.
 fn find_forbidden_char(service: &Service) -> Option<(&str, char)> {
     let texts = [&service.name, &service.proxy_mode, &service.image];
     texts.into_iter().find_map(|text| {
@@ -333,7 +340,8 @@ pub struct Settings {
     pub docker_naming: docker::Naming,
     /// Rules for labels.
     pub docker_rules: docker::LabelRules,
-    /// Time for which containers stay while the engine is unreachable; `None` is without end.
+    /// How long containers stay announced while the Docker daemon is unreachable; `None` means
+    /// forever.
     pub docker_hold: Option<std::time::Duration>,
     /// Settings for the discovery of pods.
     pub kubernetes: kubernetes::KubernetesConfig,
@@ -343,7 +351,7 @@ pub struct Settings {
     pub hostname: String,
     /// Address of this host in records. When it changes, sources send a new complete listing.
     pub advertise_rx: watch::Receiver<IpAddr>,
-    /// Whether this host has a gossip key, so that tunnels lead to its private ports.
+    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub has_gossip_key: bool,
     /// Receives the status of the sources.
     pub status_tx: watch::Sender<Sources>,
@@ -351,6 +359,6 @@ pub struct Settings {
     pub host_tx: watch::Sender<LocalHost>,
     /// Receives the jobs of Compose projects.
     pub jobs_tx: watch::Sender<docker::jobs::Jobs>,
-    /// Changes when files are to be read again at once.
+    /// Changes whenever a reload is requested, so that files are reread immediately.
     pub reload_rx: watch::Receiver<u64>,
 }

@@ -1,46 +1,46 @@
-//! Mistakes in the description of an instance, and the means to correct them. Pure.
+//! Diagnostics about an instance's configuration, and the edits that fix them. Pure.
 
 use std::fmt;
 
-/// A probable mistake of an instance's owner.
+/// A diagnostic about a likely error in an instance's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Remark {
-    /// The mistake and its effect, as a sentence.
+    /// The error and its effect, as a sentence.
     pub text: String,
-    /// Changes of a container that correct it; empty if only its owner knows them.
+    /// Container edits that fix the error; empty if no automatic fix is known.
     pub edits: Vec<Edit>,
 }
 
-/// A change of a container.
+/// A suggested change to a container's configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Edit {
-    /// A label gets this value, or is removed.
+    /// Set the label to this value, or remove it if `None`.
     Label(String, Option<String>),
-    /// A port of the container is published, by this value of `-p`.
+    /// Publish this container port, with this value for `-p`.
     Publish(u16, String),
 }
 
 impl Remark {
-    /// Creates a remark without a correction.
+    /// Creates a diagnostic without a suggested fix.
     pub fn new(text: impl Into<String>) -> Self {
         let (text, edits) = (text.into(), Vec::new());
         Self { text, edits }
     }
 
-    /// Adds a change to the correction.
+    /// Adds an edit to the suggested fix.
     #[must_use]
     pub fn edit(mut self, edit: Edit) -> Self {
         self.edits.push(edit);
         self
     }
 
-    /// Adds a label to the correction.
+    /// Adds setting a label to the suggested fix.
     #[must_use]
     pub fn set(self, label: &str, value: impl ToString) -> Self {
         self.edit(Edit::Label(label.to_owned(), Some(value.to_string())))
     }
 
-    /// Adds the removal of a label to the correction.
+    /// Adds removing a label to the suggested fix.
     #[must_use]
     pub fn remove(self, label: &str) -> Self {
         self.edit(Edit::Label(label.to_owned(), None))
@@ -53,14 +53,15 @@ impl fmt::Display for Remark {
     }
 }
 
-/// Knowledge of a source for the problems of an instance's check.
+/// Hints from the discovery source that improve the problems reported for an instance's health
+/// check.
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct Guidance {
     /// Command that shows more about the instance; empty if there is none.
     pub inspection: String,
-    /// The action that corrects the remarks about it.
+    /// Describes how to fix the instance's diagnostics.
     pub remedy: String,
-    /// The same as a command; empty if there is none.
+    /// A shell command that applies `remedy`; empty if there is none.
     pub command: String,
     /// Whether it is a container that was started less than a minute ago.
     pub is_new: bool,

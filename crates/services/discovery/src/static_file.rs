@@ -44,7 +44,7 @@ use sys::{
 const FILE_BYTES_MAX: u64 = 16 << 20;
 /// Maximum time for which a new DNS name delays the other services of the file.
 const FIRST_LOOKUP_TIMEOUT: Duration = Duration::from_secs(2);
-/// Key of the remarks about failed lookups.
+/// The key under which diagnostics about failed DNS lookups are reported.
 const DNS_REMARKS: &str = "DNS names";
 
 /// Path of the file, and defaults for missing values.
@@ -78,15 +78,15 @@ pub enum StaticError {
         /// The file.
         path: PathBuf,
     },
-    /// It could not be read, is too large, or is not text.
+    /// The file could not be read, is too large, or is not text.
     #[error("cannot read static file {path:?}: {error}")]
     Read {
         /// The file.
         path: PathBuf,
-        /// Reason.
+        /// The underlying I/O error.
         error: io::Error,
     },
-    /// It is not JSON, or a value has the wrong type.
+    /// The file is not JSON, or a value has the wrong type.
     #[error("static file {path:?}, line {line}, column {column}: {problem}")]
     Invalid {
         /// The file.
@@ -95,10 +95,12 @@ pub enum StaticError {
         line: usize,
         /// Column of the problem, from 1.
         column: usize,
-        /// Position and expected value. The value itself may be a secret.
+        /// The JSON path and what was expected there. The actual value is left out, as it may be a
+        /// secret.
         problem: String,
     },
-    /// Each name of a host has its own limit of ports, so one file could multiply it.
+    /// The file has too many ports for other hosts. The port limit applies per host name, so one
+    /// file could otherwise multiply it.
     #[error(
         "static file {path:?} has {ports} ports of other hosts, expected at most {HOST_PORTS_MAX}"
     )]
@@ -111,7 +113,7 @@ pub enum StaticError {
 }
 
 impl StaticError {
-    /// The problem of an agent with the file at `path`.
+    /// Converts the error to a problem with a remedy. `path` is the static file.
     pub fn problem(&self, path: &Path) -> Problem {
         let problem = Problem::failed("static", self.to_string());
         if matches!(self, Self::Missing { .. }) {
@@ -125,7 +127,7 @@ impl StaticError {
         ))
     }
 
-    /// The state of the source.
+    /// The source state to report for this error.
     fn state(&self) -> &'static str {
         match self {
             Self::Read { error, .. } if error.kind() == io::ErrorKind::InvalidData => "invalid",
@@ -138,9 +140,9 @@ impl StaticError {
 /// Content of a valid static file.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct StaticServices {
-    /// Its instances, each with another ID.
+    /// The file's instances, with distinct IDs.
     pub instances: Vec<Instance>,
-    /// Remarks for the owner of the file.
+    /// Warnings about the file's content.
     pub remarks: Vec<String>,
 }
 
@@ -174,7 +176,7 @@ pub fn parse(
     })?;
     let mut content = StaticServices::default();
     let Some(List(targets)) = targets else {
-        // Go programs write an empty list so.
+        // Go encodes an empty list as `null`.
         let path = &config.path;
         content.remarks.push(format!(
             "static file {path:?} is null instead of a list, so it has no services"
@@ -215,7 +217,8 @@ fn is_invisible_at(text: &str, line: usize, column: usize) -> bool {
     rest.is_some_and(|rest| rest.starts_with(is_invisible))
 }
 
-/// Whether the first line with content is an entry or a key of YAML. Directives and comments stand before it.
+/// Whether the text looks like YAML: its first line after any directives and comments is a list
+/// item or a key.
 fn is_yaml(text: &str) -> bool {
     let mut lines = text.lines().map(str::trim);
     let is_head = |line: &str| ["#", "%", "---"].iter().any(|mark| line.starts_with(mark));
@@ -259,8 +262,8 @@ fn instance(target: StaticTarget, config: &StaticConfig, now: Timestamp) -> Inst
     instance
 }
 
-/// Whether a record stems from a static file, also from that of a previous agent. A record with a resolved DNS name is not
-/// recognised; [`Instance::container_names`] identifies its target.
+/// Whether a record comes from a static file, including a previous agent's. A record with a
+/// resolved DNS name is not recognised; [`Instance::container_names`] identifies its target.
 pub fn is_target(record: &Service) -> bool {
     record.id == stable_id(record)
 }
@@ -291,7 +294,7 @@ fn stable_id(service: &Service) -> String {
 /// Reads the file once, as the agent does.
 ///
 /// # Errors
-/// When it cannot be read, or the first problem of its text.
+/// Fails if the file cannot be read or is invalid.
 pub async fn read(config: &StaticConfig) -> Result<StaticServices, StaticError> {
     let path = &config.path;
     let fail = |error: io::Error| {
@@ -448,7 +451,8 @@ impl StaticFileWatcher {
     }
 }
 
-/// Like Go Sidecar, the agent accepts any text as a mode or an address.
+/// Returns warnings for an invalid proxy mode or address. These are not errors, because Go Sidecar
+/// accepts any text for them.
 fn remarks_on(service: &Service) -> Vec<String> {
     let (name, mode) = (&service.name, &service.proxy_mode);
     let mut faults = Vec::new();

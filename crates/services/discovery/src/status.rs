@@ -1,4 +1,4 @@
-//! The status of the sources, and remarks about their containers, pods and files.
+//! The status of the discovery sources, and diagnostics about their containers, pods and files.
 //!
 //! The sources write it; the API, the metrics and `sidecar explain` read it. No decision depends on it.
 
@@ -16,12 +16,15 @@ use tokio::sync::watch;
 
 use crate::{Containers, Instance, SourceName};
 
-/// Maximum number of remarks about one subject, and of subjects with remarks; more are only counted.
+/// Maximum number of diagnostics per subject (more are only counted), and of subjects with
+/// diagnostics.
 const REMARKS_MAX: usize = 32;
 const SUBJECTS_MAX: usize = 10_000;
-/// Maximum number of subjects of a source whose problems are logged and registered, which leaves room for other parts.
+/// Maximum number of subjects per source whose problems are logged and registered, so that other
+/// components' problems still fit.
 const REGISTERED_MAX: usize = 256;
-/// Maximum number of names of containers that have ended. The catalog keeps as many tombstones of a host.
+/// Maximum number of remembered names of former containers. The catalog keeps the same number of
+/// tombstones per host.
 const FORMER_NAMES_MAX: usize = 256;
 
 /// The status of all sources.
@@ -29,11 +32,12 @@ const FORMER_NAMES_MAX: usize = 256;
 pub struct Sources {
     /// The status of each source that was started.
     pub sources: BTreeMap<SourceName, SourceStatus>,
-    /// The containers of the engine.
+    /// The Docker containers, indexed to identify callers.
     pub containers: Arc<Containers>,
-    /// By a key that stays when the subject is renamed.
+    /// Diagnostics by source and by a key that survives renaming the subject.
     remarks: BTreeMap<(SourceName, String), Remarked>,
-    /// IDs of the announced containers by their names, and names and IDs of earlier ones, the latest first.
+    /// The IDs of the announced containers by name, and the names and IDs of former ones, latest
+    /// first.
     names: BTreeMap<String, String>,
     former_names: VecDeque<(String, String)>,
 }
@@ -79,19 +83,20 @@ pub struct Remarked {
 }
 
 impl Sources {
-    /// All remarks.
+    /// Returns the diagnostics of all subjects.
     pub fn remarks(&self) -> Vec<Remarked> {
         self.remarks.values().cloned().collect()
     }
 
-    /// ID of the last announced container with this name. The engine forgets the name with the container.
+    /// Returns the ID of the last announced container with this name, even if Docker has since
+    /// removed it.
     pub fn last_container(&self, name: &str) -> Option<&String> {
         let mut former = self.former_names.iter();
         let former = former.find(|(former, _)| former == name);
         self.names.get(name).or_else(|| Some(&former?.1))
     }
 
-    /// Number of subjects of a source with remarks.
+    /// Returns the number of a source's subjects that have diagnostics.
     pub fn remarked(&self, name: SourceName) -> usize {
         let subjects = self.remarks.keys();
         subjects.filter(|(source, _)| *source == name).count()
@@ -153,7 +158,7 @@ impl StatusReporter {
                 }
             }
             sources.former_names.truncate(FORMER_NAMES_MAX);
-            // No reader waits for a name.
+            // Do not wake the receivers: none of them waits for a name.
             false
         });
     }
@@ -167,7 +172,7 @@ impl StatusReporter {
         });
     }
 
-    /// Sets the state, and returns the one before.
+    /// Sets the source's state, and returns the previous one.
     pub(crate) fn enter(&self, state: &'static str) -> String {
         let mut before = String::new();
         self.update(|status| {
@@ -179,19 +184,20 @@ impl StatusReporter {
         before
     }
 
-    /// The number of announced instances.
+    /// Sets the number of announced instances.
     pub(crate) fn instances(&self, instances: usize) {
         self.update(|status| status.instances = instances);
     }
 
-    /// The source answers. Returns whether it was listing before.
+    /// Marks the source as working. Returns whether it was in the state `listing` before.
     pub(crate) fn following(&mut self, instances: usize) -> bool {
         self.outage.set(None);
         self.update(|status| (status.trouble, status.instances) = (None, instances));
         self.enter("following") == "listing"
     }
 
-    /// The source does not answer, or answers with an error. Its instances stay for `held_for`, or without end.
+    /// Marks the source as unreachable or invalid. Its instances stay for `held_for`, or forever if
+    /// that is `None`.
     pub(crate) fn lost(
         &mut self,
         state: &'static str,
@@ -216,7 +222,8 @@ impl StatusReporter {
         self.outage.set([problem]);
     }
 
-    /// The instances of a source that does not answer have expired, after the time in this variable.
+    /// Reports that an unreachable source's instances have expired. `variable` names the setting
+    /// with the hold time.
     pub(crate) fn expired(&self, instances: usize, variable: &str) {
         tracing::warn!(
             source = self.name.as_str(),
@@ -226,7 +233,8 @@ impl StatusReporter {
         self.update(|status| (status.instances, status.held_until) = (0, None));
     }
 
-    /// Replaces the remarks about a subject. `state` is one that is no problem.
+    /// Replaces a subject's diagnostics. `state` is an informational notice that is not registered
+    /// as a problem.
     pub(crate) fn remark(
         &mut self,
         key: &str,
@@ -256,7 +264,7 @@ impl StatusReporter {
         });
     }
 
-    /// Removes the remarks about subjects that do not exist, by their key.
+    /// Keeps only the diagnostics of subjects whose key `exists`.
     pub(crate) fn keep_remarks(&mut self, exists: impl Fn(&str) -> bool) {
         self.subjects.retain(|key, _| exists(key));
         self.sources_tx.send_modify(|sources| {
@@ -267,7 +275,7 @@ impl StatusReporter {
     }
 }
 
-/// The time `from_now`, RFC 3339.
+/// Formats the wall-clock time `from_now` in the future as RFC 3339.
 pub fn wall_clock(from_now: Duration) -> String {
     let then = jiff::Timestamp::now().checked_add(from_now);
     // A time that is too far away becomes the latest possible one.

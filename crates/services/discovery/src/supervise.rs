@@ -1,4 +1,5 @@
-//! Supervisor of the sources: starts those that were chosen, or all that are available, now or later.
+//! Supervises the discovery sources: starts the configured ones, or auto-detects those that are
+//! available now or later.
 
 use std::{io::ErrorKind, net::IpAddr, path::Path, time::Duration};
 
@@ -15,16 +16,18 @@ use super::{
 };
 use net::resolver::Resolver;
 
-/// Timeout for an engine's answer, after which it counts as absent.
+/// Ping timeout, after which the Docker daemon counts as absent.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time in which a local socket refuses a request if it has no engine.
+/// Ping timeout for a local socket. Without a daemon, it refuses the connection within this time.
 const LOCAL_ENGINE_TIMEOUT: Duration = Duration::from_millis(500);
-/// Time after the start for which the stored ports of containers are kept free for an engine that is absent.
+/// How long after startup the containers' stored ports stay reserved while the Docker daemon is
+/// absent.
 const ENGINE_EXPECTED_FOR: Duration = Duration::from_secs(300);
 /// Interval at which absent sources are looked for again.
 const DETECTION_INTERVAL: Duration = Duration::from_secs(2);
 
-/// The available sources: an engine that answers or is about to start, a static file that exists.
+/// Detects the available sources: a Docker daemon that responds or is about to start, and a static
+/// file that exists.
 pub async fn present(
     docker: &EngineEndpoint,
     static_file: &Path,
@@ -43,7 +46,8 @@ async fn has_engine(endpoint: &EngineEndpoint, resolver: &Resolver) -> bool {
             .await
             .is_ok();
     }
-    // At a boot, systemd holds the socket, and starts the engine when this agent routes.
+    // A timeout counts as present: at boot, systemd holds the socket and only starts Docker once
+    // this agent is routing.
     let answer = docker::ping_engine(endpoint, resolver, LOCAL_ENGINE_TIMEOUT).await;
     matches!(answer, Ok(_) | Err(EngineError::Timeout(_)))
 }
@@ -89,7 +93,8 @@ struct Supervisor {
 }
 
 impl Supervisor {
-    /// Starts the engine and the static file when they appear, unless they are `started`.
+    /// Starts the Docker and static file sources when they become available, unless already
+    /// `started`.
     async fn detect(&self, mut started: Vec<SourceName>, tasks: &mut JoinSet<()>) {
         let settings = &self.settings;
         let (mut reload_rx, mut reporter) = (settings.reload_rx.clone(), Reporter::default());
@@ -131,13 +136,15 @@ impl Supervisor {
         }
     }
 
-    /// Drops the ports that the previous agent has stored, as no engine will correct them.
+    /// Drops the published ports that the previous agent stored, as there is no Docker daemon to
+    /// update them.
     fn forget_published_ports(&self) {
         let host_tx = &self.settings.host_tx;
         host_tx.send_if_modified(|host| !std::mem::take(&mut host.published).is_empty());
     }
 
-    /// The problem of an engine that was not chosen. A host with a static file needs none.
+    /// Describes why Docker was not auto-detected. A missing socket is no problem on a host with a
+    /// static file.
     fn problem(&self, error: &EngineError, has_file: bool) -> Option<Problem> {
         let mut problem = error.problem(&self.settings.docker);
         if !matches!(error, EngineError::Connect(error) if error.kind() == ErrorKind::NotFound) {

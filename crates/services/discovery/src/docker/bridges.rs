@@ -1,4 +1,4 @@
-//! Networks behind bridges of this host, for an operator's query.
+//! Lists this host's Docker bridge networks, for CLI commands.
 
 use std::{collections::BTreeSet, net::IpAddr, time::Duration};
 
@@ -7,22 +7,23 @@ use ipnet::Ipv4Net;
 
 use net::resolver::Resolver;
 
-/// Driver of networks behind a bridge.
+/// Name of Docker's bridge network driver.
 pub(super) const BRIDGE: &str = "bridge";
 
-/// The bridge networks of an engine.
+/// The bridge networks of a Docker daemon.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct BridgeNetworks {
-    /// Their IPv4 subnets in order, except for those of internal networks, which lead nowhere else.
+    /// The networks' IPv4 subnets, sorted. Internal networks are left out, as they have no route to
+    /// the outside.
     pub subnets: Vec<Ipv4Net>,
     /// Addresses of running containers.
     pub containers: BTreeSet<IpAddr>,
 }
 
-/// The bridge networks of the engine.
+/// Fetches the bridge networks from the Docker daemon.
 ///
 /// # Errors
-/// When the engine cannot be reached, or does not answer within `timeout`.
+/// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn bridge_networks(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,

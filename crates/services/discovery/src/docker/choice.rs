@@ -1,8 +1,10 @@
-//! A host's choice of services for a Compose project, as `sidecar compose` stores it in the engine, and the containers that
-//! it does not cover. Pure.
+//! The placement of a Compose project (which of its services run on this host), as
+//! `sidecar compose` stores it in Docker, and the containers that the placement does not cover.
+//! Pure.
 //!
-//! The choice is the label of an empty volume. That outlives the project's directory and its containers, needs no right
-//! beyond those of Compose, and changes no container. Labels cannot be changed, so each new choice has a new volume.
+//! The placement is stored as a label on an empty volume. A volume outlives the project's directory
+//! and containers, needs no permissions beyond those of Compose, and changes no container. Labels
+//! are immutable, so each new placement gets a new volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -18,57 +20,60 @@ use crate::parse_switch;
 
 /// Label of the volume, with a [`StoredChoice`] as JSON.
 pub const LABEL: &str = "SidecarComposeChoice";
-/// Version of the format. A new key that earlier programs may ignore keeps it.
+/// Version of the label's format. Adding a key that older releases can ignore does not change it.
 pub const VERSION: u32 = 1;
-/// Compose's label with the files of the `up` that has created a container, with commas between them.
+/// Compose's label that lists, comma-separated, the files of the `up` that created a container.
 pub const FILES: &str = "com.docker.compose.project.config_files";
 
-/// The part of the label that all versions have.
+/// The fields of the placement label that all format versions share.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ChoiceHead {
     /// See [`VERSION`].
     pub version: u32,
-    /// The name that the project has in Compose.
+    /// The Compose project name.
     pub project: String,
-    /// Counts the choices for the project. An interrupted command leaves two volumes.
+    /// Sequence number of the project's placements. An interrupted command leaves two volumes; the
+    /// higher number wins.
     pub number: u64,
 }
 
-/// The label of one volume.
+/// A project's placement on this host, decoded from a volume's label.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct StoredChoice {
-    /// Its format and project.
+    /// Format version, project and sequence number.
     pub head: ChoiceHead,
-    /// `None` for a later version.
+    /// The placement itself; `None` if it was written in a newer format.
     pub body: Option<ChoiceBody>,
 }
 
-/// The rest of the label in this version.
+/// The version-specific part of the placement label.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ChoiceBody {
-    /// Name of the project's first file, without its directory. Other files beside it have the same project name by default.
+    /// File name of the project's first Compose file. Other Compose files in the same directory get
+    /// the same project name by default.
     pub file: String,
-    /// Whether the user has named the project, so that it is not a misnamed part of another one.
+    /// Whether the user named the project explicitly, which rules out that it is part of another
+    /// project under a wrong default name.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_name: bool,
     /// Services that run on this host.
     pub local: BTreeSet<String>,
     /// Services that are meant for `docker compose run`.
     pub tools: BTreeSet<String>,
-    /// All services, each with whether the Compose file shows data.
+    /// All services of the project, each with whether the Compose file shows it to be stateful.
     pub has_data: BTreeMap<String, bool>,
-    /// The decisions from which the command writes the override file again.
+    /// The decisions from which `sidecar compose` regenerates the override file.
     pub decisions: Value,
     /// The local services, and those that they call.
     pub peers: Vec<Peer>,
-    /// The services whose data is on this host, for the time after a `down`.
+    /// The services whose data is on this host, so that this is still known after a `down`.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub data: Vec<DataService>,
-    /// Local services that `sidecar deploy` has accepted although they listened at no port.
+    /// Local services that `sidecar deploy` accepted although they were not listening on any port.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub portless: BTreeSet<String>,
-    /// All else that this command has seen of earlier releases.
+    /// Everything else that `sidecar deploy` has recorded about earlier releases.
     #[serde(skip_serializing_if = "Value::is_null")]
     pub releases: Value,
 }
@@ -89,16 +94,16 @@ pub struct DataService {
     pub directory_paths: Vec<String>,
 }
 
-/// A service that calls, or is called by, those in one of its networks.
+/// A Compose service that calls, or is called by, other services on its networks.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Peer {
-    /// Its name in the Compose file.
+    /// The service's name in the Compose file.
     pub service: String,
-    /// The names of its networks in that file.
+    /// The service's networks, as named in the Compose file.
     pub networks: BTreeSet<String>,
-    /// The service of the override file that its callers connect to.
+    /// The stand-in service in the override file that callers connect to.
     pub stand_in: Option<String>,
-    /// Whether its callers connect to its own containers.
+    /// Whether callers connect directly to the service's containers.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_direct: bool,
     /// The service of the override file that publishes its ports.
@@ -107,7 +112,7 @@ pub struct Peer {
 }
 
 impl StoredChoice {
-    /// Returns the latest choice of each project, from the engine's descriptions of volumes.
+    /// Returns the latest placement of each project found on these volumes.
     pub fn latest<'a>(volumes: impl IntoIterator<Item = &'a Volume>) -> BTreeMap<String, Self> {
         let mut latest = BTreeMap::<String, Self>::new();
         for choice in volumes.into_iter().filter_map(Self::of_volume) {
@@ -119,7 +124,7 @@ impl StoredChoice {
         latest
     }
 
-    /// Returns `None` for any other volume.
+    /// Decodes the placement from a volume's label; `None` if the volume holds no valid placement.
     pub fn of_volume(volume: &Volume) -> Option<Self> {
         let label: Value = sys::json::decode(volume.label(LABEL)?).ok()?;
         let head = ChoiceHead::deserialize(&label).ok()?;
@@ -130,7 +135,7 @@ impl StoredChoice {
         Some(Self { head, body })
     }
 
-    /// Returns the value of the label.
+    /// Encodes the placement as the value of the volume label.
     pub fn label(&self) -> String {
         let mut label = serde_json::json!(self.head);
         label["choice"] = serde_json::json!(self.body);
@@ -138,13 +143,14 @@ impl StoredChoice {
     }
 }
 
-/// The engine's choices, and the running containers of Compose.
+/// The placements stored in Docker, and the running Compose containers.
 #[derive(Debug, Default)]
 pub(super) struct Projects {
     pub(super) choices: BTreeMap<String, StoredChoice>,
-    /// By full ID.
+    /// Running Compose containers, by full ID.
     containers: BTreeMap<String, Container>,
-    /// Projects that were seen with the labels of an override file. Version 0.4.0 stores no choice.
+    /// Projects that have had a container with the labels of our override file. Needed because
+    /// version 0.4.0 stores no placement.
     once_spread: BTreeSet<String>,
 }
 
@@ -174,8 +180,9 @@ impl Projects {
         self.containers.remove(id);
     }
 
-    /// Removes the services that the project no longer has from those that a container announces. The container keeps its
-    /// label, by which a new host would take the project for another one.
+    /// Drops services that were removed from the project from the list that a container announces.
+    /// The container's label is then outdated, and would make a new host mistake the project for a
+    /// different one.
     pub(super) fn drop_removed_services(&self, container: &Container, traits: &mut Traits) {
         if let Some(choice) = self.choice_of(container) {
             traits.retain_project_services(|name| choice.has_data.contains_key(name));
@@ -250,7 +257,7 @@ impl Projects {
 
 struct SpreadProject<'a> {
     choice: Option<&'a ChoiceBody>,
-    /// Whether the engine has a choice, perhaps of a later version.
+    /// Whether Docker holds a placement for the project, even one in a newer format.
     is_stored: bool,
     with_override: Vec<&'a Container>,
 }
@@ -287,7 +294,8 @@ impl SpreadProject<'_> {
         Some((compose::qualified_service(container)?, uncovered))
     }
 
-    /// The services whose stand-in does not run, although one of its callers does, or whose ingress does not.
+    /// Returns the services that have a running caller but no running stand-in, and the running
+    /// services whose ingress container is not running.
     fn absent_stand_ins(&self) -> Vec<String> {
         let is_absent = |service: &String| self.running(service).is_empty();
         let absent = |callee: &Peer| {
@@ -315,7 +323,7 @@ impl SpreadProject<'_> {
         direct.filter_map(with_ids).collect()
     }
 
-    /// The name of a service in the cluster, if a running container can call it.
+    /// Returns the cluster-wide name of `callee` if a running container shares a network with it.
     fn name_if_called(&self, callee: &Peer) -> Option<String> {
         let mut callers = self.peers().iter().filter(|caller| {
             caller.service != callee.service && !caller.networks.is_disjoint(&callee.networks)
@@ -329,7 +337,7 @@ impl SpreadProject<'_> {
         self.choice.map_or(&[], |choice| &choice.peers)
     }
 
-    /// The containers of a service of the override file.
+    /// Returns the running containers of `service` that were created with the override file.
     fn running(&self, service: &str) -> Vec<&Container> {
         let mut containers = self.with_override.clone();
         containers.retain(|container| container.label(compose::SERVICE) == Some(service));
@@ -344,8 +352,10 @@ impl SpreadProject<'_> {
             .is_some_and(|(own, other)| own != other)
     }
 
-    /// A stand-in with a check is `starting` until its service is routed for the first time. One without a check may be
-    /// meant to stay without a service, so it counts only for a service with data.
+    /// If `container` is a stand-in that is still waiting for its service, returns that service's
+    /// name and all services of the project. A stand-in with a health check is `starting` until its
+    /// service is first routed. One without a check may be meant to have no service, so it only
+    /// counts if the service is stateful.
     fn awaited(&self, container: &Container) -> Option<(String, BTreeSet<String>)> {
         let name = container.label(project::STAND_IN)?;
         let service = name.rsplit('/').next()?;
@@ -368,7 +378,7 @@ impl SpreadProject<'_> {
     }
 }
 
-/// Whether Compose has created it with an override file.
+/// Whether Compose created the container with our override file.
 pub(super) fn has_override(container: &Container) -> bool {
     project::name(container).is_some() || container.label(project::STAND_IN).is_some()
 }

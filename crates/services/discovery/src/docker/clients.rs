@@ -1,4 +1,4 @@
-//! Containers as clients of services, for an operator's query.
+//! Lists containers that may act as clients of services, for CLI commands.
 
 use std::{collections::BTreeSet, net::IpAddr, path::PathBuf, time::Duration};
 
@@ -20,11 +20,12 @@ const CLIENTS_MAX: usize = 32;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Gateway {
     Present,
-    /// Its networks are internal ones of a newer Docker, or have addresses of the other family only.
+    /// The container is only on internal networks (on newer Docker versions), or only has addresses
+    /// of the other IP family.
     Absent,
 }
 
-/// A running container whose networks are bridges.
+/// A running container that is attached only to bridge networks.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ClientContainer {
     /// The full ID.
@@ -33,20 +34,22 @@ pub struct ClientContainer {
     pub name: String,
     /// Names of its networks.
     pub networks: Vec<String>,
-    /// One of its processes; `None` if the caller sees none.
+    /// The PID of one of the container's processes; `None` if none is visible.
     pub process: Option<u32>,
-    /// The file of the host that is its `/etc/resolv.conf`.
+    /// Host path of the container's `/etc/resolv.conf`.
     pub resolv_conf: PathBuf,
-    /// Whether another program, such as Compose, has created it and would undo changes.
+    /// Whether an orchestrator such as Compose manages the container and would undo manual changes.
     pub is_of_scheduler: bool,
-    /// Whether it is a service or a stand-in of a project, which call each other without a gateway.
+    /// Whether the container is a service or stand-in of a project. Those reach each other without
+    /// a gateway.
     pub is_in_project: bool,
 }
 
-/// The newest containers with or without a gateway to `bind_ip`; none for the engine of another host.
+/// Returns the newest containers that have, or lack, a route to `bind_ip`, as selected by
+/// `gateway`. Empty if the Docker daemon is remote.
 ///
 /// # Errors
-/// When the engine cannot be reached, or does not answer within `timeout`.
+/// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn client_containers(
     endpoint: &EngineEndpoint,
     bind_ip: IpAddr,
@@ -96,8 +99,9 @@ async fn list(
 }
 
 impl ClientContainer {
-    /// The command that replaces it by one with these name servers, in another `network` if one is given. `None` if there
-    /// is no such command, or the engine does not answer within `timeout`.
+    /// Returns the shell command that recreates the container with these DNS servers, and in
+    /// `network` if given. `None` if no such command can be built, or Docker does not respond
+    /// within `timeout`.
     pub async fn with_name_servers(
         &self,
         endpoint: &EngineEndpoint,

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use docker::{Container, SERVICE_PORT};
 use problem::Problem;
 
-/// Our label that replaces the name of the project.
+/// Sidecar's label that overrides the Compose project name.
 pub(super) const OWN_PROJECT: &str = "SidecarProject";
 /// Name of the project.
 pub const PROJECT: &str = "com.docker.compose.project";
@@ -18,7 +18,8 @@ pub const SERVICE: &str = "com.docker.compose.service";
 pub const WORKING_DIRECTORY: &str = "com.docker.compose.project.working_dir";
 /// Entries such as `migrate:service_completed_successfully:false`, with commas between them.
 const DEPENDS_ON: &str = "com.docker.compose.depends_on";
-/// Only containers have this label. They also inherit the project from an image that Compose has built.
+/// Identifies containers created by Compose. The project label is not enough, because containers
+/// also inherit it from an image that Compose built.
 pub(super) const CONTAINER_NUMBER: &str = "com.docker.compose.container-number";
 /// Maximum number of projects that a problem names, and the maximum length of a name in characters.
 const PROJECTS_MAX: usize = 4;
@@ -27,21 +28,24 @@ const PROJECT_CHARS_MAX: usize = 64;
 /// `True` for containers of `docker compose run`, `False` for those of `up`.
 pub const ONE_OFF: &str = "com.docker.compose.oneoff";
 
-/// Whether it runs a single command. It has all labels of its service, but is not meant to serve.
+/// Whether the container comes from `docker compose run`. Such a container has all the labels of
+/// its service, but is not meant to receive traffic.
 pub fn is_one_off(container: &Container) -> bool {
     let value = container.label(ONE_OFF);
     value.is_some_and(|value| value.eq_ignore_ascii_case("true"))
 }
 
-/// Whether `run --use-aliases` has given a one-off container the name of its service. A tool does not count: its callers find
-/// it without a stand-in, by an alias of the override file.
+/// Whether `run --use-aliases` gave a one-off container its service's name as a network alias. Tool
+/// services are excluded: callers reach them without a stand-in, through an alias in the override
+/// file.
 pub(super) fn has_service_alias(container: &Container, aliases: &[String]) -> bool {
     let service = container.label(SERVICE).unwrap_or_default();
     aliases.iter().any(|alias| alias == service)
         && !aliases.iter().any(|alias| alias.ends_with(".stand-in"))
 }
 
-/// A one-off container as an instance that gets calls by name, and none at a service port.
+/// Returns a copy of a one-off container, relabelled so that it is reachable by name but not
+/// through a service port.
 pub(super) fn called_by_name(container: &Container) -> Container {
     let mut instance = container.clone();
     for (label, _) in container.labels() {
@@ -52,7 +56,7 @@ pub(super) fn called_by_name(container: &Container) -> Container {
     instance
 }
 
-/// The name that the project of a container has in Compose.
+/// Returns the Compose project name of a container that Compose created.
 pub(super) fn name_in_compose(container: &Container) -> Option<&str> {
     let is_of_compose = container.label(CONTAINER_NUMBER).is_some();
     container.label(PROJECT).filter(|_| is_of_compose)
@@ -73,7 +77,8 @@ pub(super) fn qualified_service(container: &Container) -> Option<String> {
     ))
 }
 
-/// `PROJECT/SERVICE` of the services for whose successful end a container waits.
+/// Returns `PROJECT/SERVICE` for each dependency of the container that has the condition
+/// `service_completed_successfully`.
 pub(super) fn awaited_jobs(container: &Container) -> impl Iterator<Item = String> {
     let dependencies = container.label(DEPENDS_ON).unwrap_or_default().split(',');
     dependencies.filter_map(|dependency| {

@@ -1,7 +1,8 @@
-//! Control groups (version 2) of containers, found by the container's ID in the name of a directory.
+//! Finds the cgroups (v2) of containers, by the container ID in the cgroup's directory name.
 //!
-//! Docker names them `<ID>` or `docker-<ID>.scope`, Podman `libpod-<ID>` or `libpod-<ID>.scope`, below any parent. This needs
-//! neither a request to the engine nor a view of its processes. The ID of a group is the inode of its directory.
+//! Docker names the directory `<ID>` or `docker-<ID>.scope`, and Podman `libpod-<ID>` or
+//! `libpod-<ID>.scope`, under any parent. The search needs neither the Docker API nor access to the
+//! containers' processes. A cgroup's ID is the inode of its directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,16 +12,17 @@ use std::{
     sync::LazyLock,
 };
 
-/// Mount points of control groups. An agent in a container may have those of the host beside its own.
+/// The cgroup mount points. A containerised agent may see the host's as well as its own.
 static ROOTS: LazyLock<Vec<PathBuf>> =
     LazyLock::new(|| sys::process::control_groups::mount_points().unwrap_or_default());
 /// Maximum number of groups that one search visits, and that it returns for one container.
 const VISITED_MAX: usize = 16_384;
 const GROUPS_MAX: usize = 64;
-/// Length of a full ID.
+/// Length of a full container ID.
 const ID_DIGITS: usize = 64;
 
-/// Returns the groups of these containers with the groups inside them, by full ID. Blocks for about a millisecond.
+/// Returns the IDs of each container's cgroups, including nested ones, by full container ID. Blocks
+/// for about a millisecond.
 pub(super) fn find(ids: &BTreeSet<String>) -> BTreeMap<String, Vec<u64>> {
     find_below(&ROOTS, ids)
 }
@@ -53,7 +55,7 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
                 }
                 groups.push(metadata.ino());
             }
-            // A directory with two links has no directory inside.
+            // A directory with a link count of two has no subdirectories.
             if metadata.nlink() != 2 {
                 parents.push((group.path(), owner));
             }
@@ -62,7 +64,8 @@ fn find_below(roots: &[PathBuf], ids: &BTreeSet<String>) -> BTreeMap<String, Vec
     by_container
 }
 
-/// Returns the container's ID in the name of a group. Podman's monitor, `libpod-conmon-<ID>.scope`, is no container.
+/// Extracts the container ID from a cgroup name. Podman's monitor, `libpod-conmon-<ID>.scope`, is
+/// not a container.
 fn container_of(name: &str) -> Option<&str> {
     let name = name.strip_suffix(".scope").unwrap_or(name);
     let id = name.split_once('-').map_or(name, |(_, id)| id);

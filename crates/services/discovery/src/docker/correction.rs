@@ -1,7 +1,8 @@
-//! The changes that correct all mistakes of a container. Pure.
+//! Computes the label and port changes that fix all configuration errors of a container. Pure.
 //!
-//! One mistake may hide another: a misspelt `HealthCheck` has no arguments yet, and these need the ServicePort of a label
-//! that is wrong, too. So the mistakes of a copy are corrected one by one, those of its check last.
+//! One error can hide another: once a misspelt `HealthCheck` is fixed it may lack arguments, and
+//! those may need the ServicePort of another wrong label. Errors are therefore fixed one at a time
+//! on a copy of the container, health check errors last.
 
 use std::{collections::BTreeMap, fmt};
 
@@ -14,9 +15,10 @@ use super::{
 };
 use crate::{Edit, EngineHealth, Remark};
 
-/// Maximum number of mistakes that are corrected.
+/// Maximum number of errors that are fixed per container.
 const STEPS_MAX: usize = 32;
-/// Labels of containers that another program creates, and the place of their settings.
+/// Labels that mark a container as managed by an orchestrator, each with the place where the user
+/// configures such a container.
 const SCHEDULERS: [(&str, &str); 4] = [
     (compose::CONTAINER_NUMBER, "Compose file"),
     ("com.hashicorp.nomad.alloc_id", "Nomad job"),
@@ -24,7 +26,7 @@ const SCHEDULERS: [(&str, &str); 4] = [
     ("PODMAN_SYSTEMD_UNIT", "systemd unit"),
 ];
 
-/// Whether another program has created the container, and would undo its replacement.
+/// Whether an orchestrator manages the container and would undo a manual replacement.
 pub(super) fn is_of_scheduler(container: &Container) -> bool {
     let mut labels = SCHEDULERS
         .iter()
@@ -33,7 +35,7 @@ pub(super) fn is_of_scheduler(container: &Container) -> bool {
     labels.any(|label| container.label(label).is_some())
 }
 
-/// The changes of one container.
+/// The label and port changes that fix one container.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(super) struct Correction {
     /// New values of labels; `None` for those to remove.
@@ -43,7 +45,8 @@ pub(super) struct Correction {
 }
 
 impl Correction {
-    /// Finds the changes for a container with this result of the engine's check. Starts with the `known` ones.
+    /// Computes the fixes for a container, starting with the `initial` edits. `health` is the
+    /// result of its Docker health check.
     pub(super) fn find(
         container: &Container,
         context: MappingContext<'_>,
@@ -89,7 +92,8 @@ impl Correction {
         }
     }
 
-    /// Remedy and command for a container of a scheduler, which would undo any other replacement.
+    /// Returns the remedy and command for a container that an orchestrator manages, as the
+    /// orchestrator would undo a manual replacement. `None` for other containers.
     pub(super) fn by_scheduler(&self, container: &Container) -> Option<(String, String)> {
         let Some(service) = container.label(SWARM_SERVICE) else {
             let mut schedulers = SCHEDULERS.iter();

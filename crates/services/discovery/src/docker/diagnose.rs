@@ -1,6 +1,6 @@
-//! Containers for an operator's query, stopped ones included, with the reasons why they are not announced.
+//! Lists all containers, including stopped ones, with the reason why each is not announced.
 //!
-//! Used once, by a command; the source follows the engine by itself.
+//! This is a one-shot query for CLI commands, independent of the watcher.
 
 use std::time::Duration;
 
@@ -9,7 +9,7 @@ use docker::{Container, DockerClient, EngineEndpoint, EngineError, short_id, wit
 use net::resolver::Resolver;
 use problem::{Problem, shell_word};
 
-/// A container on this host.
+/// A container on this host, and why it is not announced if it is not.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ContainerDiagnosis {
     /// The display name.
@@ -18,16 +18,16 @@ pub struct ContainerDiagnosis {
     pub id: String,
     /// The name of its service.
     pub service: String,
-    /// Whether it is a job of `docker compose run`.
+    /// Whether it is a one-off container from `docker compose run`.
     pub is_one_off: bool,
     /// Reason why it is not announced; `None` for one that should be announced.
     pub absence: Option<Problem>,
 }
 
-/// All containers of the engine, in its order.
+/// Diagnoses all containers, in the order in which Docker lists them.
 ///
 /// # Errors
-/// When the engine cannot be reached, or does not answer within `timeout`.
+/// Fails if the Docker daemon is unreachable or does not respond within `timeout`.
 pub async fn diagnose_containers(
     endpoint: &EngineEndpoint,
     naming: &Naming,

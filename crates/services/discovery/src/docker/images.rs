@@ -1,4 +1,5 @@
-//! The images that the services of projects run. Records have only the tag, which a new release may keep.
+//! Lists the images that project services are running. Service records only hold the tag, which can
+//! stay the same across releases.
 
 use docker::{Container, DockerClient, EngineError, short_id};
 use serde::{Deserialize, Serialize};
@@ -16,27 +17,27 @@ const DIGESTS_MAX: usize = 4;
 pub struct ServiceImage {
     /// `PROJECT/SERVICE`.
     pub service: String,
-    /// The name that the project has in Compose.
+    /// The Compose project name.
     pub project: String,
     /// Short ID of the image.
     pub id: String,
     /// `REPOSITORY@DIGEST`. Unlike the ID, these are the same for all architectures and image stores.
     pub digests: Vec<String>,
-    /// Whether Compose has built it.
+    /// Whether Compose built the image.
     pub is_built: bool,
 }
 
-/// Returns the images of the services that run.
+/// Returns the image of each running service.
 ///
 /// # Errors
-/// When the engine does not answer.
+/// Fails if the Docker daemon does not respond.
 pub async fn running(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineError> {
     let containers = client.list_labelled(project::NAME).await?;
     let mut images = Vec::new();
     for container in newest(&containers) {
         let id = container.image_id.as_deref().unwrap_or_default();
         let image = match client.image(id).await {
-            // A new build may have replaced it.
+            // A new build may have replaced the image.
             Err(EngineError::NotFound { .. }) => None,
             image => Some(image?),
         };
@@ -60,7 +61,7 @@ pub async fn running(client: &DockerClient) -> Result<Vec<ServiceImage>, EngineE
     Ok(images)
 }
 
-/// Returns one container of each service, in the order of their names.
+/// Returns the newest running container of each service, sorted by service name.
 fn newest(containers: &[Container]) -> Vec<&Container> {
     let mut newest: Vec<&Container> = Vec::new();
     for container in containers {

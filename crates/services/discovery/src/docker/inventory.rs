@@ -1,5 +1,5 @@
-//! What an engine has of one Compose project. Unlike records, it includes the containers of plain Compose, stopped containers, and
-//! the volumes that `down` leaves.
+//! Takes an inventory of one Compose project on this Docker daemon. Unlike the catalog, it includes
+//! containers started by plain Compose, stopped containers, and volumes left by `down`.
 
 use catalog::Timestamp;
 use docker::{Container, ContainerMount, DockerClient, EngineEndpoint, EngineError, Filter};
@@ -61,7 +61,7 @@ pub struct Inventory {
 /// Returns the inventory of a project, without the name of the host.
 ///
 /// # Errors
-/// When the engine does not answer.
+/// Fails if the Docker daemon does not respond.
 pub async fn take(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
@@ -98,7 +98,7 @@ pub async fn take(
 /// Returns the [identity](docker::Info::identity) of an engine.
 ///
 /// # Errors
-/// When the engine does not answer.
+/// Fails if the Docker daemon does not respond.
 pub async fn identity(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,

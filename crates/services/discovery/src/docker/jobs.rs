@@ -1,7 +1,7 @@
-//! Containers of the jobs of Compose projects, for the locks of these jobs.
+//! Tracks the containers of Compose jobs, to support the jobs' locks.
 //!
-//! A job may end before any listing shows it running, and `docker compose run --rm` removes its container. So its starts are
-//! counted from the engine's events.
+//! A job may exit before any listing shows it running, and `docker compose run --rm` removes its
+//! container. Starts are therefore counted from Docker's events.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,34 +21,36 @@ use super::{
 };
 use net::resolver::Resolver;
 
-/// Pause after the engine did not answer.
+/// Delay before retrying after a Docker API error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Interval of listings while a job runs, since an engine may still list it as running after the event of its end.
+/// Polling interval while a job is running. Docker may still list a container as running after its
+/// exit event.
 const LISTING_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of jobs above which those that do not run are forgotten.
+/// Above this number of jobs, those that are not running are forgotten.
 const JOBS_MAX: usize = 1024;
 
 /// The jobs of this host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Jobs {
-    /// Whether the agent follows the engine. Otherwise the jobs are as it last saw them.
+    /// Whether the agent is connected to Docker's event stream. If not, the jobs are as last seen.
     pub is_current: bool,
-    /// By names such as `shop/migrate`.
+    /// The jobs, keyed by names such as `shop/migrate`.
     pub by_name: BTreeMap<String, Job>,
     /// The jobs that have a container.
     pub existing: BTreeSet<String>,
-    /// Those of them that start without a lock container, since their override file is of version 0.4.0.
+    /// The existing jobs that start without a lock container, because version 0.4.0 wrote their
+    /// override file.
     pub without_lock: BTreeSet<String>,
 }
 
-/// All containers of one job.
+/// The combined state of all containers of one job.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Job {
-    /// Whether one of them runs, is paused, or waits for a restart.
+    /// Whether any of the job's containers is running, paused or restarting.
     pub is_running: bool,
-    /// Number of their starts that this agent has seen.
+    /// Number of container starts that this agent has seen for the job.
     pub starts: u64,
-    /// The services that it depends on.
+    /// The services that the job depends on.
     pub dependencies: Vec<String>,
 }
 
@@ -62,7 +64,7 @@ struct JobContainer {
     dependencies: Vec<String>,
 }
 
-/// Publishes the jobs, without end.
+/// Watches the job containers and publishes their state on `jobs_tx`. Never returns.
 pub(crate) async fn follow(
     endpoint: EngineEndpoint,
     resolver: Resolver,
@@ -86,7 +88,8 @@ async fn follow_events(
     let (mut listed, mut action) = (Listed::new(), EventAction::Other);
     loop {
         let listing = client.list_labelled(NAME).await;
-        // An engine that stops ends its containers, and answers no listing after that.
+        // A daemon that is shutting down stops its containers and then fails all listings, so apply
+        // the exit event directly.
         if let (
             Err(_),
             EventAction::Ended(id) | EventAction::Removed(id) | EventAction::Failed { id, .. },
@@ -112,13 +115,15 @@ async fn follow_events(
     }
 }
 
-/// A job of version 0.4.0 has no label of its own. It is hidden, and Compose's labels show that another container awaits it.
+/// Selects the job containers. Jobs deployed by version 0.4.0 have no job label; they are
+/// recognised as hidden containers that another container depends on, according to Compose's
+/// labels.
 fn job_containers(containers: &[Container]) -> Listed {
     let awaited = BTreeSet::from_iter(containers.iter().flat_map(compose::awaited_jobs));
     let describe = |container: &Container| {
         let (job, label) = (project::name(container)?, container.label(JOB));
         let is_job = label.is_some() || (labels::is_hidden(container) && awaited.contains(job));
-        // No `up` replaces a container that `docker compose run` has left behind.
+        // `up` never replaces a container that `docker compose run` left behind.
         let is_left_behind = compose::is_one_off(container) && container.is_stopped();
         let dependencies = label.unwrap_or_default().split_terminator(',');
         let described = JobContainer {
@@ -133,7 +138,8 @@ fn job_containers(containers: &[Container]) -> Listed {
 }
 
 impl Jobs {
-    /// Applies a listing and a start in one step: a job that has started and does not run has ended.
+    /// Applies a listing and a start event atomically, so that a job that has started and is not
+    /// running is known to have finished.
     fn update(&mut self, listed: &Listed, started: Option<&JobContainer>) {
         self.is_current = true;
         let job = |container: &JobContainer| container.job.clone();
@@ -150,7 +156,7 @@ impl Jobs {
         }
         for container in listed.values() {
             let job = self.by_name.entry(container.job.clone()).or_default();
-            // A container that runs has the current ones.
+            // Prefer the dependencies of a running container, which are the current ones.
             if !job.is_running {
                 job.dependencies.clone_from(&container.dependencies);
             }

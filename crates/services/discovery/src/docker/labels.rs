@@ -1,4 +1,5 @@
-//! Instances made of listed containers: name, check and mode from the labels, ports from `ports`. Pure.
+//! Converts containers to service instances. Name, health check and proxy mode come from the
+//! labels; the `ports` module provides the ports. Pure.
 //!
 //! The rules are those of Go Sidecar's labels, with these differences: a published port is announced only
 //! with an address of its own binding, duplicate ports are merged, a container can be announced by its own
@@ -44,8 +45,8 @@ const DISCOVER: &str = "SidecarDiscover";
 const LISTENER: &str = "SidecarListener";
 pub(super) const NETWORK: &str = "SidecarNetwork";
 
-/// Labels with a meaning of their own, except for the label with the name and those of ports. `Backup` is missing,
-/// because labels of backup tools would look like its misspellings.
+/// The fixed label names, i.e. all but the service name label and the port labels. `Backup` is left
+/// out, because the labels of backup tools would be reported as its misspellings.
 const LABELS: [&str; 22] = [
     CHECK_KIND,
     CHECK_ARGS,
@@ -71,29 +72,29 @@ const LABELS: [&str; 22] = [
     balancing::ON_UNHEALTHY,
 ];
 
-/// The kind of check that the engine runs.
+/// The health check type that uses the result of Docker's own health check.
 pub(super) const DOCKER_CHECK: &str = "Docker";
 /// Label of containers that belong to a swarm service.
 pub(super) const SWARM_SERVICE: &str = "com.docker.swarm.service.name";
-/// The network of containers that share the host's.
+/// Docker's network name for host networking.
 pub(super) const HOST_NETWORK: &str = "host";
-/// The network of containers that have none.
+/// Docker's network name for containers without networking.
 const NO_NETWORK: &str = "none";
-/// Maximum length of the value of a label about checks, in bytes.
+/// Maximum length of a health check label's value, in bytes.
 const CHECK_BYTES_MAX: usize = 8 * 1024;
-/// Maximum number of complaints about one container, which may have thousands of labels.
+/// Maximum number of warnings about one container, which may have thousands of labels.
 const WARNINGS_MAX: usize = 32;
 /// Maximum length of a label's value in messages, in characters.
 const VALUE_CHARS_MAX: usize = 200;
 
-/// Knowledge of other parts of the agent about valid labels.
+/// Inputs to label validation that other parts of the agent provide.
 #[derive(Debug, Clone)]
 pub struct LabelRules {
     /// Ports of the agent itself, which cannot be ServicePorts.
     pub agent_ports: Vec<u16>,
     /// The bind address of services.
     pub bind_ip: IpAddr,
-    /// Returns the remarks about the check of an instance, on a host with this address and this bind address.
+    /// Validates an instance's health check, given the host's advertise address and bind address.
     pub check_remarks: fn(&Instance, IpAddr, IpAddr) -> Vec<Remark>,
 }
 
@@ -108,55 +109,55 @@ impl Default for LabelRules {
     }
 }
 
-/// Settings of this host for the announcement of containers.
+/// The host settings and per-container facts needed to convert a container to an instance.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct MappingContext<'a> {
     /// Name of this host in records.
     pub(super) hostname: &'a str,
-    /// Address of ports that are bound to all addresses.
+    /// The address to announce for ports that are published on a wildcard address.
     pub(super) advertise_ip: IpAddr,
     /// Rule for the names of services.
     pub(super) naming: &'a Naming,
     /// Rules for labels.
     pub(super) rules: &'a LabelRules,
-    /// Whether this host has a gossip key, so that tunnels lead to its private ports.
+    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub(super) has_gossip_key: bool,
-    /// Address of the container's private ports; `None` means its first one.
+    /// Address of the container's private ports; `None` means the container's first address.
     pub(super) private_ip: Option<IpAddr>,
     /// Private ports that this host cannot reach, which are left out.
     pub(super) unreachable: &'a [u16],
-    /// Ports at which the container of a project listens.
+    /// Ports on which a project's container was seen listening.
     pub(super) observed: &'a [(u16, Protocol)],
 }
 
 /// Result of mapping a container.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct MappedContainer {
-    /// `None` if the container is hidden, restarting or paused, or if its description is
-    /// refused.
+    /// `None` if the container is hidden or restarting, or if its service record is rejected.
     pub(super) instance: Option<Instance>,
-    /// Complaints for its owner.
+    /// Warnings about the container's configuration.
     pub(super) warnings: Vec<Remark>,
 }
 
-/// Whether the API shows the value of this label in some form.
+/// Whether the API exposes this label's value in some form.
 pub(super) fn is_public(label: &str) -> bool {
     LABELS.contains(&label) || label.starts_with(SERVICE_PORT)
 }
 
-/// A label's value for messages: its beginning, without passwords of URLs.
+/// Formats a label's value for messages: truncated, and with credentials removed from URLs.
 pub(super) fn excerpt(value: &str) -> String {
     let parts: Vec<String> = value.split(' ').map(without_credentials).collect();
     let text = parts.join(" ").replace(char::is_control, " ");
     text.chars().take(VALUE_CHARS_MAX).collect()
 }
 
-/// A remark about a label that counts as absent.
+/// Builds the diagnostic for a label that is ignored. The suggested fix removes the label.
 fn ignored(label: &str, value: &str, reason: &str) -> Remark {
     Remark::new(format!("label {label}={:?} {reason}", excerpt(value))).remove(label)
 }
 
-/// Whether all ports of a container are announced at its own address, which changes with its networks.
+/// Whether the container has the `SidecarNetwork` label. All its ports are then announced at its
+/// own IP, which changes with its networks.
 pub(super) fn follows_networks(container: &Container) -> bool {
     container.label(NETWORK).is_some()
 }
@@ -171,7 +172,8 @@ fn is_unpublished(container: &Container, port: u16) -> bool {
     !follows_networks(container) && !container.ports().iter().any(is_published)
 }
 
-/// Whether the container is no instance: its owner hides it, or it is a one-off container of Compose.
+/// Whether the container is excluded from discovery: it has `SidecarDiscover=false`, or is a
+/// one-off Compose container.
 pub(super) fn is_hidden(container: &Container) -> bool {
     container.label(DISCOVER).and_then(parse_switch) == Some(false)
         || compose::is_one_off(container)
@@ -189,14 +191,15 @@ fn is_own_label(label: &str, naming: &Naming) -> bool {
     is_public(label) || label.starts_with(CHECK_HEADER) || naming.label() == Some(label)
 }
 
-/// Whether its owner has given an instance a name or a service port. Without either it may be a command that was run once.
+/// Whether the user gave the instance a service name or a service port. With neither, it may just
+/// be a one-off command.
 pub(super) fn is_named(instance: &Instance) -> bool {
     let service = &instance.service;
     let mut ports = service.port_list().iter();
     service.name != service.image || ports.any(|port| port.service_port != 0)
 }
 
-/// Maps one container as `context` announces it.
+/// Converts a container to the instance to announce, with warnings about its configuration.
 pub(super) fn map_container(container: &Container, context: MappingContext<'_>) -> MappedContainer {
     let mut warnings = Vec::new();
     // A restarting container has no ports to map. The watcher announces its crash.
@@ -206,7 +209,8 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
             warnings,
         };
     }
-    // Warnings are collected in the order in which to correct them: each correction may end the warnings after it.
+    // Collect warnings in the order in which they should be fixed: each fix may resolve later
+    // warnings.
     warnings.extend(misspelt_labels(container, context).take(WARNINGS_MAX));
     let mut ports = ports::ports(container, context.advertise_ip, &mut warnings);
     // Other hosts reach a port at a loopback address only through a tunnel, which needs a key.
@@ -222,7 +226,7 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         service.traits.set_fallback();
     }
     let listener = listener(container, &service, &mut warnings);
-    // A refused container keeps its other warnings, so that one correction can end them all.
+    // A rejected container keeps its other warnings, so that one correction can fix them all.
     let refused = refusal_remark(container, context.naming, &service);
     let tcp_ports = container.ports().iter().filter(|port| port.kind() == "tcp");
     let instance = refused.is_none().then(|| Instance {
@@ -246,13 +250,13 @@ pub(super) fn map_container(container: &Container, context: MappingContext<'_>) 
         container_name: Some(container.display_name().to_owned()),
         guidance: Guidance::default(),
     });
-    // The most severe complaint comes first, in case the list is truncated.
+    // Put the rejection first, so that it survives truncation.
     warnings.splice(0..0, refused);
     warnings.truncate(WARNINGS_MAX);
     MappedContainer { instance, warnings }
 }
 
-/// Returns the record of a container with these ports, without a status or a stamp.
+/// Builds the container's service record with these ports. Status and timestamp are left unset.
 fn service(
     container: &Container,
     context: MappingContext<'_>,
@@ -274,8 +278,8 @@ fn service(
         locality: locality(container, warnings),
         traits,
     };
-    // `any` is the default and leaves no trace in a record. But callers prefer their own host's instance at a loopback
-    // address, unless the label says so expressly.
+    // `any` is the default and is not stored in the record. But callers prefer their own host's
+    // instance on a loopback address, unless the label explicitly says `any`.
     let locality = container.label(LOCALITY).unwrap_or_default();
     let mut announced = service.port_list().iter();
     if locality.trim().eq_ignore_ascii_case("any") && announced.any(Port::is_tunnel_to_loopback) {
@@ -287,7 +291,8 @@ fn service(
     service
 }
 
-/// Adds the remarks about ports beyond the limit of a project, about the `name`, and about the label that hides a container.
+/// Adds warnings for too many project ports, a bad service `name`, and an invalid `SidecarDiscover`
+/// value.
 fn add_label_remarks(
     container: &Container,
     context: MappingContext<'_>,
@@ -308,23 +313,23 @@ fn add_label_remarks(
     }
 }
 
-/// Whether the engine checks a container, and its owner has set none of our labels for checks.
+/// Whether the container has a Docker health check and none of Sidecar's `HealthCheck*` labels.
 fn has_only_healthcheck(container: &Container) -> bool {
     let mut labels = container.labels();
     container.health().is_some() && !labels.any(|(label, _)| label.starts_with(CHECK_KIND))
 }
 
-/// Returns the remark about a service that cannot be announced.
+/// Returns a diagnostic if the service record cannot be announced.
 fn refusal_remark(container: &Container, naming: &Naming, service: &Service) -> Option<Remark> {
     let remark = Remark::new(format!("it is ignored: {}", refusal(service)?));
-    // Another name is no remedy for an unknown mode.
+    // Renaming the service does not fix an unknown proxy mode.
     Some(match naming.label().filter(|_| service.mode().is_some()) {
         Some(label) => remark.set(label, container.display_name()),
         None => remark,
     })
 }
 
-/// The remark about a name label that is empty, or differs from the service's `name`.
+/// Returns a diagnostic if the name label is empty or has surrounding whitespace.
 fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Remark> {
     let label = naming
         .label()
@@ -341,7 +346,8 @@ fn name_remark(container: &Container, naming: &Naming, name: &str) -> Option<Rem
     }
 }
 
-/// Returns `None` for a container in the network of the host, or in that of an agent in a container.
+/// Describes the container's own network namespace. `None` if it shares the network of the host or
+/// of a containerised agent.
 fn own_network(container: &Container, advertise_ip: IpAddr) -> Option<OwnNetwork> {
     let addresses: Vec<IpAddr> = container.addresses().collect();
     let ports = container.ports().iter();
@@ -380,7 +386,7 @@ fn created(container: &Container) -> Timestamp {
 }
 
 fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
-    // In a project, clients expect what Docker's network would give them.
+    // Project services default to TCP, because their clients expect a plain Docker network.
     let default = project::name(container).map_or(ProxyMode::Http, |_| ProxyMode::Tcp);
     let value = container
         .label(PROXY_MODE)
@@ -388,7 +394,7 @@ fn proxy_mode(container: &Container, warnings: &mut Vec<Remark>) -> String {
     if let Some(mode) = ProxyMode::parse(value) {
         return mode.as_str().to_owned();
     }
-    // The record keeps the value. The mode tcp carries every protocol.
+    // The record keeps the invalid value. Suggest `tcp`, which works for every protocol.
     let reason = "is not one of http, tcp, ws; proxies ignore it";
     warnings.push(ignored(PROXY_MODE, value, reason).set(PROXY_MODE, "tcp"));
     value.to_owned()
@@ -438,7 +444,8 @@ fn check(container: &Container, warnings: &mut Vec<Remark>) -> CheckSpec {
     }
 }
 
-/// Gives [`DOCKER_CHECK`] one spelling. The watcher compares this value, to request the result from the engine.
+/// Normalises the spelling of [`DOCKER_CHECK`]. The watcher compares against that constant to
+/// decide whether to fetch Docker's health result.
 fn normalised_kind(kind: String) -> String {
     if kind.trim().eq_ignore_ascii_case(DOCKER_CHECK) {
         DOCKER_CHECK.to_owned()
@@ -451,7 +458,7 @@ fn check_label(container: &Container, label: &str, warnings: &mut Vec<Remark>) -
     check_value(label, container.label(label)?, warnings)
 }
 
-/// The value of a label about checks; `None` if it is empty or unusable.
+/// Validates the value of a health check label; `None` if it is empty or unusable.
 fn check_value(label: &str, value: &str, warnings: &mut Vec<Remark>) -> Option<String> {
     let bytes = value.len();
     let reason = if bytes > CHECK_BYTES_MAX {
@@ -465,13 +472,14 @@ fn check_value(label: &str, value: &str, warnings: &mut Vec<Remark>) -> Option<S
     None
 }
 
-/// The port in the suffix of a label. It must equal the printed port, so `080` or `+80` never match.
+/// Parses the port in a label's suffix. Only the canonical form is accepted, not `080` or `+80`.
 fn container_port(suffix: &str) -> Option<u16> {
     let port: u16 = suffix.parse().ok()?;
     (port != 0 && port.to_string() == suffix).then_some(port)
 }
 
-/// URL at which the container receives events: behind the TCP port with this ServicePort.
+/// Returns the URL at which the container receives events: that of the TCP port whose ServicePort
+/// the `SidecarListener` label names.
 fn listener(
     container: &Container,
     service: &Service,
@@ -510,7 +518,7 @@ fn misspelt_labels(
             excerpt(value)
         ));
         Some(match meant.split(' ').next() {
-            // The port is not known.
+            // The suggestion has no concrete port, so no fix can be offered.
             Some(first) if first.ends_with(',') => remark,
             Some(first) if container.label(first).is_none() => {
                 remark.remove(label).set(first, value)

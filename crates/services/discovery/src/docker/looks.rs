@@ -1,4 +1,5 @@
-//! Delayed refreshes of containers, for changes that the engine announces before its answers show them. Pure.
+//! Schedules delayed refreshes of containers, because some Docker events arrive before the API
+//! reflects the change. Pure.
 //!
 //! Podman 4 sends `health_status` before it stores the result. Docker sends `connect` and `disconnect` before it lists
 //! the new ports.

@@ -1,21 +1,20 @@
-//! Containers of the local Docker engine as a source.
+//! Discovery source for the containers of the local Docker daemon.
 //!
-//! Subscribes to the engine's events, then lists, then applies the events; lists again every half minute
-//! and after every reconnect, in case an event was lost (`watcher`). While an engine is unreachable its
-//! containers stay as they were, until the kernel shows their end (`watcher::residence`), a new engine starts
-//! (`watcher::restart`) or the hold expires. The state from an event takes precedence over a listing that may be older
-//! (`watcher::tracked`). Where an event does not include the changed data, the container is refreshed shortly after it
-//! (`looks`).
+//! The `watcher` subscribes to Docker's events, lists the containers, then applies the events. It
+//! lists again every 30 s and after every reconnect, in case an event was lost. While the daemon is
+//! unreachable, its containers stay announced until the kernel shows that they have exited
+//! (`watcher::residence`), a new daemon starts (`watcher::restart`) or the hold time expires. An
+//! event takes precedence over a listing, which may be older (`watcher::tracked`). If an event does
+//! not carry the changed data, the container is refreshed shortly afterwards (`looks`).
 //!
-//! `published` follows the ports that containers publish, stopped ones included, for the proxy of this host.
-//! `observation` and `watcher::sockets` follow the ports at which the containers of projects listen.
-//! `jobs` follows the jobs of Compose projects, for their locks. `inventory` lists the traces of their data.
-//! `images` lists the images that their services run.
-//! `stand_in_callers` tells a stand-in when it may end.
-//! `watcher::callers` and `control_groups` identify the containers that call services.
+//! `published` tracks the ports that containers publish, including stopped containers, for this
+//! host's proxy. `observation` and `watcher::sockets` track the ports on which project containers
+//! listen. `jobs` tracks Compose jobs, for their locks. `inventory` lists a project's data on this
+//! host, and `images` the images that its services run. `stand_in_callers` decides when a stand-in
+//! may exit. `watcher::callers` and `control_groups` identify the containers that call services.
 //!
-//! Not here: the meaning of a container's labels (`labels`) and their correction (`correction`, `run_line`),
-//! HTTP and the engine's JSON (the crate `docker`).
+//! `labels` interprets a container's labels, and `correction` and `run_line` suggest fixes for
+//! them. The HTTP client and Docker's JSON types are in the crate `docker`.
 
 mod bridges;
 pub mod choice;
@@ -70,19 +69,19 @@ use super::{SourceSender, Sources};
 /// Settings for the discovery of containers.
 #[derive(Debug, Clone)]
 pub struct DockerConfig {
-    /// The engine.
+    /// Address of the Docker daemon.
     pub endpoint: EngineEndpoint,
     /// Rule for the names of services.
     pub naming: Naming,
     /// Rules for labels.
     pub rules: LabelRules,
-    /// Time for which instances stay while the engine is unreachable; `None` is without end.
+    /// How long instances stay announced while the daemon is unreachable; `None` means forever.
     pub hold: Option<Duration>,
-    /// Name of this host, as records carry it.
+    /// This host's name in service records.
     pub hostname: String,
-    /// Address of ports that are published on all addresses.
+    /// The address to announce for ports that are published on a wildcard address.
     pub advertise_ip: IpAddr,
-    /// Whether this host has a gossip key, so that tunnels lead to its private ports.
+    /// Whether this host has a gossip key, which lets other hosts tunnel to its private ports.
     pub has_gossip_key: bool,
     /// Receives the status of the source, and its containers.
     pub sources_tx: watch::Sender<Sources>,
@@ -105,7 +104,7 @@ impl DockerConfig {
     }
 }
 
-/// Follows the engine until `shutdown`, or until the receiver of `events` is closed.
+/// Runs Docker discovery until `shutdown`, or until the receiver of `events` is closed.
 pub async fn run(
     config: DockerConfig,
     resolver: Resolver,
@@ -116,7 +115,8 @@ pub async fn run(
     let published = published::follow(client, config.host_tx.clone(), config.sources_tx.clone());
     let mut watcher = DockerWatcher::new(config, resolver, events);
     tokio::select! {
-        // The wait for the ports has to begin before the watcher ends that for the source.
+        // Poll `published` first: it must set `awaits_published` before the watcher ends the wait
+        // for this source.
         biased;
         () = shutdown.cancelled() => {}
         () = published => {}

@@ -11,14 +11,14 @@ use sys::text::invisible;
 /// Rule for the names of services.
 #[derive(Debug, Clone)]
 pub enum Naming {
-    /// The value of this label; the image reference without it.
+    /// Use the value of this label, or the image reference if the label is missing.
     Label(String),
-    /// The first group of a match in the container's name, which begins with a slash; the image
-    /// reference without a match.
+    /// Use the first capture group of a match on the container's name (which begins with a slash),
+    /// or the image reference if there is no match.
     Pattern(Regex),
 }
 
-/// The label of Go Sidecar.
+/// The default name label, as in Go Sidecar.
 const LABEL_DEFAULT: &str = "ServiceName";
 /// Maximum size of a compiled pattern, in bytes: names are matched at every listing.
 const PATTERN_BYTES_MAX: usize = 1 << 20;
@@ -38,7 +38,7 @@ impl Naming {
         let compiled = regex::RegexBuilder::new(text)
             .size_limit(PATTERN_BYTES_MAX)
             .build();
-        // The library prints the position over several lines; the last one has the reason.
+        // The regex error spans several lines to show the position; the last line has the reason.
         let regex = compiled.map_err(|error| {
             let text = error.to_string();
             text.lines().last().unwrap_or_default().trim().to_owned()
@@ -49,7 +49,7 @@ impl Naming {
         Ok(Self::Pattern(regex))
     }
 
-    /// The label that holds the name, if it is one.
+    /// The label that holds the service name; `None` when naming by pattern.
     pub(super) fn label(&self) -> Option<&str> {
         match self {
             Self::Label(label) => Some(label),

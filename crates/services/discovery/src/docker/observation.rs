@@ -1,10 +1,10 @@
-//! The ports at which the programs of one container listen.
+//! Detects the ports on which a container's processes listen.
 //!
-//! No event reports a new port, so the container is polled. A poll reads the counters of its sockets, and the costly tables
-//! only if those have changed. Equal counters hide one port that replaces another; connection tests and [`Turns`]
-//! cover that.
+//! No event reports a new port, so the container is polled. A poll reads its socket counters, and
+//! reads the expensive socket tables only if the counters changed. That misses one port replacing
+//! another; connection tests and [`Turns`] cover this case.
 //!
-//! An observed port displaces no declared one.
+//! An observed port never displaces a declared one.
 
 use std::{
     collections::BTreeSet, net::SocketAddr, ops::RangeInclusive, sync::LazyLock, time::Duration,
@@ -17,24 +17,29 @@ use tokio::time::Instant;
 
 use super::project::PORTS_MAX;
 
-/// Time in which a new container is polled often.
+/// How long a new container is polled at the short interval.
 const START_PERIOD: Duration = Duration::from_secs(60);
-/// Intervals of polls in that time and after it. A port has to work within 1 s and 10 s.
+/// Polling intervals during and after the start period. A new port must work within 1 s and 10 s
+/// respectively.
 const START_INTERVAL: Duration = Duration::from_millis(200);
 const INTERVAL: Duration = Duration::from_secs(8);
-/// Pauses between the [`Turns`] of new containers, and of the others. A turn takes up to 7 ms.
+/// Intervals between forced reads ([`Turns`]) for new containers and for all others. One read takes
+/// up to 7 ms.
 const START_TURN_PAUSE: Duration = Duration::from_millis(300);
 const TURN_PAUSE: Duration = Duration::from_secs(30);
-/// Time in which the engine reports the end of a container that has no process.
+/// How long to wait for Docker's exit event once a container's processes have disappeared.
 const END_DELAY: Duration = Duration::from_secs(3);
-/// Interval of searches for a hidden container.
+/// How often to search for the processes of a container that the agent cannot see.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(64);
-/// Time for which a closed port stays announced, so that a program that restarts in its container keeps its route.
+/// How long a closed port stays announced, so that a process that restarts inside its container
+/// keeps its route.
 const CLOSED_KEPT_FOR: Duration = Duration::from_secs(60);
-/// Ports that Linux assigns to clients in a new network. Nothing else tells a UDP client without a peer from a server.
+/// The default ephemeral port range of a new network namespace. It is the only way to tell an
+/// unconnected UDP client socket from a server socket.
 const CLIENT_PORTS: RangeInclusive<u16> = 32_768..=60_999;
 
-/// Origin of all intervals, so that the containers share their wake-ups.
+/// Common reference point of all polling intervals, so that containers are polled in the same
+/// wake-up.
 static EPOCH: LazyLock<Instant> = LazyLock::new(Instant::now);
 
 /// Number and protocol of a port in a container.
@@ -44,9 +49,9 @@ pub(super) type ContainerPort = (u16, Protocol);
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Visibility {
     Visible,
-    /// The last poll has found none. The container may have ended.
+    /// The last poll found no process. The container may have exited.
     Lost,
-    /// Neither has the poll before.
+    /// At least two consecutive polls found no process.
     Hidden,
 }
 
@@ -57,32 +62,35 @@ pub(super) struct Observation {
     pub(super) id: String,
     pub(super) visibility: Visibility,
     pub(super) due_at: Instant,
-    /// Time of the last read of the tables.
+    /// When the socket tables were last read.
     read_at: Option<Instant>,
-    /// Its listening TCP sockets, at any address.
+    /// The container's listening TCP sockets, on any address.
     pub(super) listeners: Vec<SocketAddr>,
-    /// Whether it was seen to listen at a TCP port that it declares.
+    /// Whether the container has been seen listening on a TCP port that it declares.
     pub(super) has_listened: bool,
     process: Option<ContainerProcess>,
     starting_until: Instant,
-    /// The counters before the last read; `None` if the next poll has to read.
+    /// The socket counters just before the tables were last read; `None` forces the next poll to
+    /// read the tables.
     counts: Option<SocketCounts>,
-    /// Announced ports, each with the time at which it has closed.
+    /// Announced ports, each with the time at which it closed, if it has.
     ports: Vec<(ContainerPort, Option<Instant>)>,
-    /// UDP ports that only the last read has shown. A resolver binds a port of its own choice for each query.
+    /// UDP ports seen only in the last read. They may be temporary: a DNS resolver binds a random
+    /// port for each query.
     unconfirmed: Vec<ContainerPort>,
 }
 
-/// Reads despite equal counters, at which the containers take turns. Their rate does not depend on the number of containers.
+/// Round-robin schedule of forced socket table reads, which happen even if the counters are
+/// unchanged. Their rate does not depend on the number of containers.
 #[derive(Debug, Default)]
 pub(super) struct Turns {
-    /// Times of the next turns.
+    /// When the next forced read is due, for new containers and for all others.
     of_new: Option<Instant>,
     of_others: Option<Instant>,
 }
 
 impl Turns {
-    /// Gives each turn that is due to the container with the oldest read.
+    /// Assigns each forced read that is due to the container that was read least recently.
     pub(super) fn assign(&mut self, observations: &mut [Observation], now: Instant) {
         for (next, pause, is_new) in [
             (&mut self.of_new, START_TURN_PAUSE, true),
@@ -102,7 +110,7 @@ impl Turns {
 }
 
 impl Observation {
-    /// `process` is the first one of the container, as its engine numbers it.
+    /// `process` is the PID of the container's main process, as Docker reports it.
     pub(super) fn new(id: &str, process: Option<u32>, is_new: bool, now: Instant) -> Self {
         Self {
             id: id.to_owned(),
@@ -124,7 +132,7 @@ impl Observation {
         self.ports.iter().map(|(port, _)| *port).collect()
     }
 
-    /// Makes a read of the tables due.
+    /// Forces an immediate poll that reads the socket tables.
     pub(super) fn invalidate(&mut self, now: Instant) {
         if self.visibility == Visibility::Visible {
             self.counts = None;
@@ -132,7 +140,7 @@ impl Observation {
         }
     }
 
-    /// Polls the container, and blocks for that. One that cannot be read keeps its ports.
+    /// Polls the container's sockets. Blocks. If they cannot be read, the known ports are kept.
     pub(super) fn poll(&mut self, now: Instant) {
         let interval = if now < self.starting_until {
             START_INTERVAL
@@ -145,7 +153,8 @@ impl Observation {
             return;
         }
         self.process = ContainerProcess::find(&self.id, self.process);
-        // The counters come first, so that the next poll notices a port that opens during the read.
+        // Read the counters first, so that the next poll notices a port that opens while the tables
+        // are being read.
         self.counts = self.process.and_then(ContainerProcess::counts);
         match self.process.and_then(|process| process.sockets(&self.id)) {
             Some(sockets) => self.record(sockets, now),
@@ -160,7 +169,8 @@ impl Observation {
 
     fn record(&mut self, sockets: BoundSockets, now: Instant) {
         let known = self.ports();
-        // The first read is not repeated: a new agent must not withdraw a port of its predecessor.
+        // The first read needs no confirmation: a restarted agent must not withdraw a port that the
+        // previous agent announced.
         let is_confirmed = |port: &ContainerPort| {
             port.1 == Protocol::Tcp
                 || self.read_at.is_none()
@@ -171,7 +181,8 @@ impl Observation {
             server_ports(&sockets).into_iter().partition(is_confirmed);
         if !unconfirmed.is_empty() {
             self.counts = None;
-            // Only once in a row, since a busy resolver always has such ports.
+            // Poll early only once in a row, since a busy DNS resolver always has unconfirmed
+            // ports.
             if self.unconfirmed.is_empty() {
                 self.due_at = now + START_INTERVAL;
             }
@@ -202,7 +213,8 @@ impl Observation {
     }
 }
 
-/// The lowest ports that other containers can call. One more than the limit shows that it is exceeded.
+/// Returns the lowest ports that other containers can connect to: up to one more than the limit, so
+/// that callers can tell when it is exceeded.
 fn server_ports(sockets: &BoundSockets) -> Vec<ContainerPort> {
     let tcp = sockets.tcp.iter().map(|address| (address, Protocol::Tcp));
     let udp = sockets

@@ -1,6 +1,7 @@
-//! Containers that `sidecar compose` has labelled as part of a project on several hosts. Pure.
+//! Labels that `sidecar compose` puts on the containers of a multi-host project. Pure.
 //!
-//! A container of `run --use-aliases` is an instance of its service, which gets calls by name and none at a service port.
+//! A container from `run --use-aliases` is an instance of its service that is reachable by name,
+//! but not through a service port.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -11,12 +12,13 @@ use crate::parse_switch;
 
 /// Label with the name of the service, such as `shop/db`.
 pub const NAME: &str = "SidecarCompose";
-/// Label with the services of the project, with commas between them.
+/// Label with the comma-separated services of the project.
 pub const SERVICES: &str = "SidecarComposeServices";
-/// Label that says whether the container stores data. Without it, a container with a writable volume does,
-/// unless that is scratch space.
+/// Label that says whether the container is stateful. Without it, a container counts as stateful if
+/// it has a writable volume that is not scratch space.
 pub const DATA: &str = "SidecarData";
-/// Its value for a container that is to serve beside those of other hosts, although it stores data.
+/// Value of [`DATA`] for a stateful container that is allowed to serve alongside copies on other
+/// hosts.
 pub const ACCEPTED_COPY: &str = "copy";
 /// Label of a stand-in, with the name of its service.
 pub const STAND_IN: &str = "SidecarStandIn";
@@ -24,16 +26,18 @@ pub const STAND_IN: &str = "SidecarStandIn";
 pub const INGRESS: &str = "SidecarIngress";
 /// Label of a service that the containers of its host call without a stand-in.
 pub const DIRECT: &str = "SidecarDirect";
-/// Label of a job that takes a lock, with the services that it depends on and commas between them.
+/// Label of a job that takes a lock. The value lists its dependencies, comma-separated.
 pub const JOB: &str = "SidecarComposeJob";
-/// Label of a snapshot, with the description of its container. A container that a rollback creates has it without a value.
+/// Label of a snapshot, holding the description of its container. On a container created by a
+/// rollback, the label is present but empty.
 pub const SNAPSHOT: &str = "SidecarPrevious";
-/// Label of a container that forwards a temporary address of a service, with Compose's names of both, as in `shop/web`.
+/// Label of a container that forwards a service's temporary address. The value is the Compose
+/// project and service, as in `shop/web`.
 pub const FORWARDER: &str = "SidecarForwarder";
 /// Maximum number of named ports of a container. Each takes a socket in every stand-in.
 pub const PORTS_MAX: usize = 128;
 
-/// Directories that every host has for itself, and in which no application keeps its data.
+/// Host-specific system directories, in which no application keeps its data.
 const SYSTEM_DIRECTORIES: [&str; 9] = [
     "/dev",
     "/etc",
@@ -46,30 +50,34 @@ const SYSTEM_DIRECTORIES: [&str; 9] = [
     "/var/run",
 ];
 
-/// Whether a path of the host belongs to its system, and so holds no data of a service.
+/// Whether a host path is a system path, and so holds no service data.
 pub fn is_system_path(path: &Path) -> bool {
     let mut directories = SYSTEM_DIRECTORIES.iter();
     path.parent().is_none() || directories.any(|system| path.starts_with(system))
 }
 
-/// The command looks into a mounted path, which an agent may not be able to. Settings and sockets have an extension.
+/// Guesses whether a bind mount is a data directory. Unlike the CLI, the agent may be unable to
+/// inspect the path, so it assumes that configuration files and sockets have an extension.
 pub(super) fn is_data_directory(mount: &ContainerMount) -> bool {
     let path = Path::new(&mount.source);
     mount.is_writable_bind() && !is_system_path(path) && path.extension().is_none()
 }
 
-/// The name of its service; `None` for any other container.
+/// Returns the container's `PROJECT/SERVICE` name; `None` if it is not part of a multi-host
+/// project.
 pub(super) fn name(container: &Container) -> Option<&str> {
     container.label(NAME).filter(|name| name.contains('/'))
 }
 
-/// The service of a running stand-in. Lock containers have the same label, and another command.
+/// If the container is a running stand-in, returns the service that it stands in for. Lock
+/// containers have the same label but a different command.
 pub(super) fn stood_in_for(container: &Container) -> Option<&str> {
     let service = container.label(STAND_IN)?;
     (container.is_running() && container.first_argument() == Some("stand-in")).then_some(service)
 }
 
-/// Whether the ports of the container are named ones. Without a network of its own, it has no name in Docker's DNS either.
+/// Whether the container's ports are named ports, which stand-ins forward to. That needs a network
+/// of its own, as does a name in Docker's DNS.
 pub(super) fn has_named_ports(container: &Container) -> bool {
     name(container).is_some()
         && container
@@ -88,8 +96,8 @@ fn exposed_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
         .collect()
 }
 
-/// The exposed ports, and then the other `observed` ones. So those displace no declared port, neither at the limit nor as
-/// the default of a check.
+/// Returns the exposed ports, followed by the other `observed` ones. In this order, an observed
+/// port never displaces a declared one, either at the port limit or as a health check's default.
 pub(super) fn all_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
@@ -99,7 +107,7 @@ pub(super) fn all_ports(
     exposed.iter().chain(others).copied().collect()
 }
 
-/// Those of them to which stand-ins lead.
+/// Returns the ports that stand-ins forward to: [`all_ports`], capped at [`PORTS_MAX`].
 pub(super) fn named_ports(
     container: &Container,
     observed: &[(u16, Protocol)],
@@ -107,7 +115,7 @@ pub(super) fn named_ports(
     all_ports(container, observed).into_iter().take(PORTS_MAX)
 }
 
-/// `ports` are those of its record.
+/// Builds the project-related tags of a container's service record. `ports` are the record's ports.
 pub(super) fn traits(container: &Container, ports: &[Port]) -> Traits {
     let mut traits = Traits::default();
     if name(container).is_none() {

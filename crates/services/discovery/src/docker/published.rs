@@ -1,10 +1,13 @@
-//! Ports that containers publish by their settings. A stopped container needs them to start again.
+//! Tracks the host ports that containers are configured to publish. Stopped containers count too,
+//! as they need their ports to start again.
 //!
-//! The same settings show whether a container has the network of the host, before it makes its first connection.
+//! The same configuration shows whether a container uses host networking, before it makes its first
+//! connection.
 //!
-//! Such a port may also be a ServicePort. Unless BPF steers it, the proxy frees it only shortly after the container is created.
-//! The container's first start can therefore fail, and with Podman always does. If the agent lacks `CAP_NET_ADMIN`, all
-//! clients on that host reach this container directly, without balancing or drains.
+//! A published port may also be a ServicePort. Unless BPF steers that port, the proxy only releases
+//! it shortly after the container is created. The container's first start can therefore fail, and
+//! with Podman always does. If the agent lacks `CAP_NET_ADMIN`, all clients on the host reach this
+//! container directly, without load balancing or draining.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -21,13 +24,15 @@ use tokio::{sync::watch, time::timeout};
 use super::labels::HOST_NETWORK;
 use crate::Sources;
 
-/// Time for the description of a new container. An engine needs longer only while it starts the container.
+/// How long to wait for the inspection of a new container. Docker only takes longer while it is
+/// starting the container.
 const DESCRIBED_WITHIN: Duration = Duration::from_millis(4);
-/// Pause after the engine did not answer.
+/// Delay before retrying after a Docker API error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Publishes the ports of all containers, stopped ones included, for as long as the engine answers and after that. A new
-/// container starts within milliseconds, so this does not wait for the watcher. The first routes wait for the first attempt.
+/// Keeps the host's set of published ports up to date, including those of stopped containers, and
+/// retains it while Docker is unreachable. Runs separately from the watcher, because a new
+/// container starts within milliseconds. The initial routes wait for the first attempt.
 pub(super) async fn follow(
     mut client: DockerClient,
     host_tx: watch::Sender<LocalHost>,
@@ -52,7 +57,7 @@ pub(super) async fn follow(
 struct PublishedPorts {
     host_tx: watch::Sender<LocalHost>,
     sources_tx: watch::Sender<Sources>,
-    /// By full ID.
+    /// Each container's network settings, by full ID.
     containers: BTreeMap<String, NetworkSettings>,
 }
 
@@ -101,8 +106,9 @@ impl PublishedPorts {
         }
     }
 
-    /// Adds a container that is about to start. The engine describes it only after the start if that has begun: until then
-    /// its ServicePorts may be the numbers that it publishes.
+    /// Adds a container that is about to start. If the start has begun, Docker delays the
+    /// inspection until it is over. Meanwhile, assume that the container may publish its
+    /// ServicePorts.
     async fn add_created(&mut self, client: &DockerClient, id: String, ports: BTreeSet<u16>) {
         let host_tx = self.host_tx.clone();
         let mut adding = std::pin::pin!(self.add(client, id));

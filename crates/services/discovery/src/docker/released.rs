@@ -7,7 +7,8 @@ use super::{
     labels::map_container,
 };
 
-/// Describes all that the agent concludes from a container with these labels, except for complaints.
+/// Describes the instance that the agent derives from a container with these labels, ignoring
+/// warnings.
 fn conclusions(labels: &[&str]) -> String {
     let pairs = labels.iter().map(|label| label.split_once('=').unwrap());
     let labels = Map::from_iter(pairs.map(|(name, value)| (name.to_owned(), Value::from(value))));
@@ -23,7 +24,8 @@ fn conclusions(labels: &[&str]) -> String {
 
 #[test]
 fn released_labels_have_an_effect() {
-    // Any other label makes a container a labelled one, which is no effect of its own.
+    // Start from one known label: merely having any of our labels changes the instance, and must
+    // not count as an effect.
     let base = "HealthCheckRise=7";
     assert_eq!(
         conclusions(&[base, "NoSuchLabel=true"]),

@@ -1,7 +1,9 @@
-//! The command that replaces a container by a corrected one, made of its inspection and that of its image. Pure.
+//! Builds the `docker run` command line that recreates a container with corrections, from the
+//! inspections of the container and its image. Pure.
 //!
-//! Others may read the line, so it copies values that may be secret from the old container. It never loses an option:
-//! a container with a setting that is not known here gets no line.
+//! Others may see the command, so it reads possible secrets from the old container instead of
+//! quoting them. It never drops an option: no command is built for a container with an unknown
+//! setting.
 
 use docker::short_id;
 use problem::shell_word;
@@ -10,9 +12,10 @@ use sys::text::invisible;
 
 use super::{correction::Correction, labels};
 
-/// Maximum length of a line, in bytes.
+/// Maximum length of the command line, in bytes.
 const LINE_BYTES_MAX: usize = 8 * 1024;
-/// Settings by their JSON pointer, and their options. `{}` is the value, or each element of a list.
+/// Maps the JSON pointer of a setting to its `docker run` option. `{}` stands for the value, or for
+/// each element of a list.
 const OPTIONS: [(&str, &str); 24] = [
     ("/HostConfig/NetworkMode", "--network {}"),
     ("/HostConfig/PublishAllPorts", "-P"),
@@ -45,19 +48,20 @@ const OPTIONS: [(&str, &str); 24] = [
     ("/Config/OpenStdin", "-i"),
     ("/Config/Healthcheck/Interval", "--health-interval {}ns"),
 ];
-/// Settings that have a part of their own in the line, or that follow from others.
+/// Settings that are handled separately, or that follow from other settings.
 const DERIVED: &str = "Image Labels Env Cmd Entrypoint ExposedPorts PortBindings Volumes VolumesFrom Mounts \
     AttachStdin AttachStdout AttachStderr StdinOnce ArgsEscaped ConsoleSize MaskedPaths ReadonlyPaths";
-/// Values that the engine chooses.
+/// Docker's default values, which need no option.
 const DEFAULTS: &str = "NetworkMode=default NetworkMode=bridge Name=no Type=json-file ShmSize=67108864 Runtime=runc \
     IpcMode=private IpcMode=shareable CgroupnsMode=private CgroupnsMode=host";
-/// Parts of names of labels and options whose value is secret, however it looks.
+/// Substrings that mark a label or option as secret, whatever its value looks like.
 const SECRET_WORDS: [&str; 6] = ["pass", "secret", "token", "key", "auth", "cred"];
 
-/// The line for the `old` container of this `image`. `name_label` is the label with the name of its service.
+/// Builds the command line that replaces the `old` container of `image`. `name_label` is the label
+/// that holds the service name.
 ///
 /// # Errors
-/// Returns the setting that a line would lose.
+/// Returns the name of a setting that the command could not preserve.
 pub(super) fn replacement(
     old: &Value,
     image: &Value,
@@ -99,16 +103,17 @@ struct RunLine<'a> {
     old: &'a Value,
     image: &'a Value,
     id: &'a str,
-    /// Options, image and arguments, for a shell.
+    /// The shell-quoted options, image and arguments.
     words: Vec<String>,
-    /// Whether the old container has data or values for the new one. It is removed when that runs.
+    /// Whether the new container needs volumes or values from the old one, which is then removed
+    /// only after the new one has started.
     needs_old: bool,
 }
 
 impl<'a> RunLine<'a> {
     fn add_options(&mut self) -> Result<(), String> {
         let networks = entries(&self.old["NetworkSettings"]["Networks"]);
-        // The engine adds these aliases by itself.
+        // Docker adds these aliases automatically.
         let name = text(&self.old["Name"]).trim_start_matches('/');
         let own = [self.id, name, text(&self.old["Config"]["Hostname"])];
         for (number, (_, network)) in networks.enumerate() {
@@ -239,7 +244,7 @@ impl<'a> RunLine<'a> {
         } else if mounts().count() > elements(&self.old["HostConfig"]["Binds"]).count() {
             self.words.push(format!("--volumes-from {}", self.id));
         }
-        // A program with data gets the time to write it.
+        // Stop a container with volumes gracefully, so that it can flush its data.
         self.needs_old |= mounts().next().is_some();
         Ok(())
     }
@@ -281,13 +286,14 @@ impl<'a> RunLine<'a> {
         self.words.extend(arguments);
     }
 
-    /// The entries of a map of the configuration that are not those of the image.
+    /// Returns the entries of the map `Config.<key>` that are not inherited from the image.
     fn own(&self, key: &str) -> impl Iterator<Item = (&'a String, &'a Value)> + use<'a> {
         let defaults = &self.image["Config"][key];
         entries(&self.old["Config"][key]).filter(move |(name, value)| defaults[name] != **value)
     }
 
-    /// The word for an argument of a program, which follows the argument `before`.
+    /// Returns the shell word for a command argument. `before` is the preceding argument. A
+    /// possible secret is read from `place` in the old container instead.
     fn argument(&mut self, place: &str, before: &str, value: &str) -> String {
         if is_harmless(before, value) {
             shell_word(value)
@@ -296,7 +302,8 @@ impl<'a> RunLine<'a> {
         }
     }
 
-    /// A word that has the value at this place of the old container.
+    /// Returns a shell substitution that reads the value at `place` in the old container's
+    /// inspection.
     fn copy(&mut self, place: &str) -> String {
         self.needs_old = true;
         let format = shell_word(&format!("{{{{index {place}}}}}"));
@@ -304,7 +311,8 @@ impl<'a> RunLine<'a> {
     }
 }
 
-/// Whether a value is surely no secret: a word, option or path in lower case, or a port or address.
+/// Whether a value is certainly not a secret: a lower-case word, option or path, or a port or
+/// address.
 fn is_harmless(name: &str, value: &str) -> bool {
     let context = format!("{name} {value}").to_ascii_lowercase();
     let is_word = value

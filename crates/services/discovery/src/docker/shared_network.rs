@@ -1,8 +1,9 @@
 //! Containers that use the network of another container: `docker run --net container:NAME`, in Compose
 //! `network_mode: service:NAME`. Pure.
 //!
-//! Docker lists ports and networks only with the owner of the network, Podman with each container. The owner must run:
-//! once it has ended or was started again, its users have no network until they are restarted, too.
+//! Docker lists ports and networks only for the container that owns the network; Podman lists them
+//! for each container. If the owner exits or restarts, the containers that share its network have
+//! no network until they are restarted too.
 
 use docker::Container;
 
@@ -12,7 +13,7 @@ const CHAIN_MAX: usize = 8;
 /// The network that a container uses.
 #[derive(Debug)]
 pub(super) enum ContainerNetwork<'a> {
-    /// Its own, or the host's.
+    /// The container's own network, or the host's.
     Own,
     /// The network of the last of these containers. Each uses the network of the next; there is at least one.
     Shared(Vec<&'a Container>),

@@ -1,11 +1,14 @@
-//! The containers that a stand-in has to outlast, because they may still call its service while they stop.
+//! Decides whether a stand-in must keep running after its stop signal, because containers that are
+//! still shutting down may call its service.
 //!
-//! An engine that shuts down signals all containers at once. By then it takes no new request, but still writes to its open event
-//! streams. The watcher gives its stream up when a request fails, so this module has its own, on hosts with a stand-in.
+//! A Docker daemon that shuts down signals all containers at once. By then it accepts no new
+//! requests, but still writes to open event streams. The watcher drops its stream when a request
+//! fails, so this module opens its own on hosts with a stand-in.
 //!
-//! While the engine is up, its events do not tell a stop from a restart. In `docker compose restart`, a stand-in that waited would
-//! restart last, and could lose the address that its restarted callers have already resolved. So it waits only if this host runs
-//! `docker stop` for both the stand-in and a caller, as `docker stop $(docker ps -q)` does.
+//! While the daemon is up, its events do not distinguish a stop from a restart. During
+//! `docker compose restart`, a stand-in that waited would restart last, and could lose the address
+//! that its restarted callers have already resolved. So it only waits if a `docker stop` on this
+//! host names both the stand-in and a caller, as `docker stop $(docker ps -q)` does.
 
 use std::{convert::Infallible, time::Duration};
 
@@ -16,17 +19,18 @@ use tokio::{sync::watch, time::sleep};
 
 use super::project::STAND_IN;
 
-/// Pause after the engine did not answer.
+/// Delay before retrying after a Docker API error.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// With socket activation, a request to an engine that shuts down waits for the next one.
+/// Timeout of the ping that detects a shutdown. With socket activation, a request to a daemon that
+/// is shutting down hangs until the next daemon starts.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The running containers of this host. Clones share them.
+/// Tracks this host's running containers, to find the callers of stand-ins. Clones share the state.
 #[derive(Debug, Clone)]
 pub struct StandInCallers {
     endpoint: EngineEndpoint,
     resolver: Resolver,
-    /// Empty without an event stream, since no end would be seen.
+    /// The running containers. Empty while there is no event stream, since exits would be missed.
     running_tx: watch::Sender<Vec<Running>>,
 }
 
@@ -35,12 +39,12 @@ struct Running {
     id: String,
     name: String,
     networks: Vec<String>,
-    /// The service, if it is a stand-in.
+    /// If the container is a stand-in, the service that it stands in for.
     stands_in_for: Option<String>,
 }
 
 impl StandInCallers {
-    /// Knows no container before [`Self::follow`].
+    /// Creates a tracker, which stays empty until [`Self::follow`] runs.
     pub fn new(endpoint: EngineEndpoint, resolver: Resolver) -> Self {
         Self {
             endpoint,
@@ -60,7 +64,7 @@ impl StandInCallers {
             || self.client().ping(PING_TIMEOUT).await.is_err()
     }
 
-    /// Follows the engine, from the first stand-in of this host on.
+    /// Follows Docker's events, starting once this host has a stand-in.
     pub async fn follow(self, mut host_rx: watch::Receiver<LocalHost>) {
         let has_stand_ins = |host: &LocalHost| !host.projects.stand_ins.is_empty();
         while host_rx.wait_for(has_stand_ins).await.is_ok() {
@@ -78,7 +82,7 @@ impl StandInCallers {
         self.add(&client.list().await?.containers);
         loop {
             match events.next().await?.action {
-                // A failure must not end the stream, as the shutdown may have begun.
+                // Keep the stream open on errors: the daemon may have begun to shut down.
                 EventAction::Started(id) => {
                     if let Ok(listing) = client.list_one(&id).await {
                         self.add(&listing.containers);

@@ -1,26 +1,26 @@
-//! Time that a container may take to end after its stop signal. Pure.
+//! How long a container may take to exit after its stop signal. Pure.
 //!
-//! The engine reports a signal before anything else happens: `docker stop` sends the container's stop
-//! signal, waits for its grace period, then kills. From then on the container only serves its
-//! established connections.
+//! `docker stop` sends the container's stop signal, waits for the grace period, then kills it.
+//! Docker reports the signal first, and from then on the container only serves its established
+//! connections.
 
 use std::time::Duration;
 
 use docker::Inspected;
 
-/// Exit code of a program that was killed by SIGKILL, as the kernel does for lack of memory.
+/// Exit code of a process killed by SIGKILL, e.g. by the OOM killer.
 pub const KILLED: i64 = 137;
 /// Exit codes of programs that were killed by SIGINT, SIGKILL or SIGTERM.
 pub const SIGNAL_CODES: [i64; 3] = [130, KILLED, 143];
 /// The engine's default grace period, for a container without one of its own.
 const STOP_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum grace period to wait for. `docker stop` may have been given another one than the
-/// container's, which no event reports.
+/// Longest grace period to wait for. `docker stop -t` can override the container's own grace
+/// period, and no event reports that.
 const STOP_TIMEOUT_MAX: Duration = Duration::from_secs(600);
-/// Time that the engine needs to end a container after the grace period.
+/// Extra time for Docker to kill a container after the grace period.
 const GRACE_MARGIN: Duration = Duration::from_secs(5);
 
-/// Time for which a container may go on after its stop signal.
+/// Returns how long a container may keep running after its stop signal.
 pub(super) fn grace(container: &Inspected) -> Duration {
     let grace = match container.stop_timeout.map(u64::try_from) {
         None => STOP_TIMEOUT,
@@ -31,7 +31,7 @@ pub(super) fn grace(container: &Inspected) -> Duration {
     grace + GRACE_MARGIN
 }
 
-/// The same for a container with an unknown grace period of its own.
+/// Like [`grace`], for a container whose stop timeout is unknown.
 pub(super) fn default_grace() -> Duration {
     STOP_TIMEOUT + GRACE_MARGIN
 }

@@ -14,7 +14,7 @@ const NAMED_MAX: usize = 6;
 /// Maximum length of a container's name in the summary, in characters.
 const NAME_CHARS_MAX: usize = 40;
 
-/// `announced` has the instances made of the containers, by short ID.
+/// Builds the one-line summary. `announced` holds the containers' instances, by short ID.
 pub(super) fn describe_containers(
     containers: &[Container],
     announced: &BTreeMap<String, Instance>,

@@ -28,7 +28,7 @@ async fn lists_containers_then_follows_events() {
     session.expect("apply bbbbbbbbbbbb db [32769]").await;
 
     session.engine.containers.lock().await.remove(0);
-    // `stop` and `destroy` repeat `die`; the end of an unknown container changes nothing.
+    // `stop` and `destroy` repeat `die`; the exit of an unknown container changes nothing.
     let ends = ["die", "stop", "destroy"].map(|action| event(action, A));
     session.send(&[&event("die", "cc"), &ends.concat()]).await;
     session.expect("delete aaaaaaaaaaaa").await;
@@ -92,7 +92,7 @@ async fn service_keeps_its_image_name_when_the_tag_moves() {
     let requests = session.engine.requests.lock().await;
     let inspection = format!("GET /v1.41/containers/{A}/json ");
     let inspections = requests.iter().filter(|line| line.starts_with(&inspection));
-    // The others read the ports that the container publishes, and its variables.
+    // The other inspections read the container's published ports and its environment variables.
     assert_eq!(inspections.count(), 3, "{requests:?}");
 }
 

@@ -1,7 +1,8 @@
-//! Watch loop for an engine: subscribes, lists, applies events, and starts over after a failure.
+//! The Docker watch loop: subscribes to events, lists containers, applies the events, and
+//! reconnects after a failure.
 //!
-//! A hanging engine is noticed after about 10 s, and retried at least every 5 s. A change of a container's networks is
-//! applied within a second.
+//! An unresponsive daemon is noticed after about 10 s, and retried at least every 5 s. A change to
+//! a container's networks is applied within a second.
 
 mod callers;
 mod choices;
@@ -47,26 +48,26 @@ use crate::{Crash, Instance, SourceEvent, SourceName, SourceSender, status::Stat
 
 /// Interval of listings: the maximum time for which a lost event goes unnoticed.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(30);
-/// Delay of the complete listing that an unreadable event requires; the same listing covers others
-/// that follow at once.
+/// Delay before the full listing that an undecodable event triggers, so that one listing covers a
+/// burst of such events.
 const RESYNC_DELAY: Duration = Duration::from_secs(1);
 /// Time until the next listing when one contradicts an event.
 const CONFLICT_RESYNC_DELAY: Duration = Duration::from_secs(2);
-/// Idle time after which the engine is pinged ...
+/// Idle time after which the Docker daemon is pinged.
 const PING_AFTER_IDLE: Duration = Duration::from_secs(5);
-/// ... and timeout of that ping, after which the engine counts as hanging.
+/// Ping timeout, after which the daemon counts as unresponsive.
 const PING_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time after a subscription with replay in which events may be older than the listing.
+/// How long after subscribing with replay the events may be older than the listing.
 const REPLAY_WINDOW: Duration = Duration::from_secs(10);
-/// Time for which the commands that correct containers may delay a listing.
+/// Maximum delay that a listing may incur from the inspections needed to suggest fix commands.
 const DESCRIBE_WITHIN: Duration = Duration::from_secs(2);
 /// Minimum and maximum delay between attempts to reach the engine.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
-/// An event stream that lasted this long was not refused, so the back-off starts over.
+/// The backoff is reset if the event stream lasted at least this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(5);
 
-/// Reason for the end of a session with the engine.
+/// Why a session with the Docker daemon ended.
 #[derive(Debug, thiserror::Error)]
 enum SessionEnd {
     #[error(transparent)]
@@ -84,10 +85,10 @@ pub(super) struct DockerWatcher {
     exits: Reporter,
     /// Problems of services with containers of several projects.
     projects: Reporter,
-    /// The containers of Compose, and the choices of `sidecar compose` for them.
+    /// The Compose containers, and the placements that `sidecar compose` stored for their projects.
     spread: Projects,
     choices: ChoicesState,
-    /// Deadline of the inspections for corrections.
+    /// Deadline for the inspections needed to suggest fixes.
     describe_until: Instant,
     /// Instances that were announced and not withdrawn, by short ID.
     announced: BTreeMap<String, Instance>,
@@ -100,9 +101,9 @@ pub(super) struct DockerWatcher {
     turns: Turns,
     /// Networks that were inspected since the latest listing, by name.
     networks: HashMap<String, Network>,
-    /// The latest event of all sessions, by the engine's clock, in nanoseconds since the epoch.
+    /// Timestamp of the latest event in any session, in Unix nanoseconds by the daemon's clock.
     latest_event: Option<i64>,
-    /// End of the time in which events of this session may be older than its listing.
+    /// Until this time, events may be replayed ones that are older than the session's listing.
     replay_until: Option<Instant>,
     /// Time of the first listing of the current session.
     listed_at: Option<Instant>,
@@ -111,9 +112,9 @@ pub(super) struct DockerWatcher {
     resync_at: Instant,
     /// Whether the summary of the first listing was logged.
     is_summary_logged: bool,
-    /// Time at which the engine was lost; `None` while it is reachable.
+    /// When the daemon became unreachable; `None` while it is reachable.
     lost_at: Option<Instant>,
-    /// Whether the hold has expired since then.
+    /// Whether the hold time has expired since `lost_at`.
     is_expired: bool,
     restart: Restart,
 }
@@ -165,8 +166,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Reports the loss of the engine, and withdraws the instances that do not outlast it. Returns the pause before the
-    /// next session.
+    /// Reports that the daemon was lost, and withdraws the instances that cannot be kept. Returns
+    /// the backoff before the next session.
     async fn handle_session_end(
         &mut self,
         error: &EngineError,
@@ -180,12 +181,13 @@ impl DockerWatcher {
             backoff.reset();
         }
         let lost_at = *self.lost_at.get_or_insert(now);
-        // An engine behind an old mount runs, and its containers with it.
+        // If only our bind mount of the socket is stale, the daemon and its containers are still
+        // running, so hold them indefinitely.
         let is_old_mount = matches!(error, EngineError::OldMount);
         let hold = self.config.hold.filter(|_| !is_old_mount);
         let is_hanging = matches!(error, EngineError::Timeout(_));
-        // After the end of a stream, reconnect before any warning: engines restart, and filters
-        // in front of their sockets cut idle streams.
+        // When an established stream closes, try to reconnect before warning: daemons restart, and
+        // socket proxies cut idle streams.
         if listed_at.is_some() && !is_hanging {
             tracing::debug!(endpoint = %self.config.endpoint, %error, "docker session ended");
         } else {
@@ -202,7 +204,7 @@ impl DockerWatcher {
         if self.retries_at_once(error) {
             backoff.reset();
         }
-        // The pause does not exceed the end of the hold.
+        // Do not back off past the end of the hold time.
         let longest = left.unwrap_or(BACKOFF_MAX).max(BACKOFF_MIN);
         Ok(jittered(backoff.next_pause()).min(longest))
     }
@@ -217,7 +219,8 @@ impl DockerWatcher {
         self.spread = Projects::default();
         self.report.expired(instances, "SIDECAR_DOCKER_HOLD");
         self.publish();
-        // An empty listing also ends the instances of the previous agent, which the cluster holds.
+        // Sending an empty listing also withdraws the previous agent's instances, which the cluster
+        // still holds.
         self.send(SourceEvent::Init).await?;
         self.send(SourceEvent::InitDone).await
     }
@@ -246,7 +249,8 @@ impl DockerWatcher {
                 () = sleep_until(self.next_resync_at()) => self.resync().await?,
                 () = until(self.rechecks.next_deadline()) => self.run_rechecks().await?,
                 () = sleep_until(seen_at + PING_AFTER_IDLE) => self.client.ping(PING_TIMEOUT).await?,
-                // Polls and connection tests are no signs of life of the engine, so they do not delay the ping.
+                // Socket polls and connection tests do not show that the daemon is alive, so they
+                // do not postpone the ping.
                 () = until(self.poll_at) => {
                     self.poll_sockets().await?;
                     continue;
@@ -276,7 +280,8 @@ impl DockerWatcher {
         self.time_leases(&event);
         let now = Instant::now();
         match event.action {
-            // `note_start` comes first: it reads the end of the previous run, which `started` forgets.
+            // Call `note_start` first: it reads how the previous run exited, which `started`
+            // resets.
             EventAction::Started(id) => {
                 self.note_start(&id).await;
                 self.tracked.entry(&id).started();
@@ -322,7 +327,8 @@ impl DockerWatcher {
                 self.schedule_resync();
             }
             EventAction::Health(id) => {
-                // The clients that have waited for this result need all its ports.
+                // Clients that waited for the container to be healthy need all its ports right
+                // away.
                 self.reread_sockets(&id).await;
                 self.tracked.entry(&id).health = KnownHealth::Unknown;
                 self.refresh(&id).await?;
@@ -331,14 +337,15 @@ impl DockerWatcher {
                     self.rechecks.schedule(&id, now);
                 }
             }
-            // A container is taken into its first networks before it starts.
+            // Skip unknown containers: Docker connects a container to its networks before starting
+            // it.
             EventAction::Network(id) if self.is_relevant(&id) || self.is_caller(&id) => {
                 self.refresh(&id).await?;
                 self.refresh_users(&id).await?;
                 self.rechecks.schedule(&id, now);
             }
             EventAction::OutOfMemory(id) => self.note_out_of_memory(&id).await?,
-            // A deploy waits for the effect of its choice.
+            // Resync immediately: a deploy is waiting for its new placement to take effect.
             EventAction::Choice => self.resync_at = now,
             EventAction::Reloaded => self.client.read_settings().await?,
             EventAction::Network(_) | EventAction::Created { .. } | EventAction::Other => {}
@@ -350,7 +357,7 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Withdraws a container that has ended, or announces its crash.
+    /// Withdraws a container that has exited, or announces its crash.
     async fn handle_end(
         &mut self,
         id: &str,
@@ -372,7 +379,8 @@ impl DockerWatcher {
         } else {
             self.delete(short).await?;
         }
-        // The remarks of a container that may come back stay, so that they are logged once.
+        // Keep the diagnostics of a container that may come back, so that they are logged only
+        // once.
         if !self.is_still_restarting(id).await {
             self.tracked.entry(id).restart = None;
             if self.known_crash(short).is_none() {
@@ -396,7 +404,8 @@ impl DockerWatcher {
         self.running_since(id).await > at
     }
 
-    /// Holds a container back on a signal that ends it, before it has ended. A killed one is withdrawn.
+    /// Marks a container as leaving when it gets a stop signal, before it exits. On SIGKILL,
+    /// withdraws it at once.
     async fn handle_signal(
         &mut self,
         id: &str,
@@ -417,7 +426,8 @@ impl DockerWatcher {
                 .set_stopping(now + stop::default_grace());
             self.hold_back(short).await?;
         }
-        // It cannot serve even as the last instance, and the engine takes tens of milliseconds to report its end.
+        // A killed container cannot serve even as the last instance, and Docker takes tens of
+        // milliseconds to report its exit.
         if signal == KILL {
             self.tracked
                 .entry(id)
@@ -425,8 +435,8 @@ impl DockerWatcher {
             self.delete(short).await?;
             return self.refresh_users(id).await;
         }
-        // Only an inspection shows the container's own stop signal and grace period. It takes time, so the common
-        // signals have taken effect before it.
+        // Only an inspection shows the container's own stop signal and grace period. That is slow,
+        // so the common signals were handled above.
         let Some(container) = self.client.try_inspect(id).await else {
             return Ok(());
         };
@@ -506,7 +516,8 @@ impl DockerWatcher {
         self.send(SourceEvent::InitDone).await
     }
 
-    /// Applies the latest listing to the records of the containers, and to their remarks.
+    /// Updates the tracked state of the containers from the latest listing, and drops the
+    /// diagnostics of those that are no longer running.
     fn track_listing(
         &mut self,
         running: &[Container],
@@ -522,7 +533,7 @@ impl DockerWatcher {
             .iter()
             .filter_map(|skipped| skipped.id.as_deref())
         {
-            // It keeps its last known state.
+            // A container that cannot be decoded keeps its last known state.
             listing.insert(short_id(id), Listed::Running { has_health: true });
         }
         self.report.keep_remarks(|id| listing.contains_key(id));
@@ -531,7 +542,7 @@ impl DockerWatcher {
         }
         for (id, contradiction) in self.tracked.listed(&listing, self.latest_listing) {
             match contradiction {
-                // On a busy host the engine lists a container for seconds after its end.
+                // On a busy host, Docker still lists a container for seconds after it exited.
                 Contradiction::StillListed => {
                     self.resync_at = self.latest_listing + CONFLICT_RESYNC_DELAY;
                 }
@@ -543,14 +554,14 @@ impl DockerWatcher {
         }
     }
 
-    /// [`Self::announce_one`] on the heap. Without optimisation, each call of a future takes its size of the caller's stack,
-    /// and many events call this one.
+    /// Boxes [`Self::announce_one`]. In unoptimised builds, each call site reserves the future's
+    /// full size on the caller's stack, and many event handlers call this.
     fn refresh(&mut self, id: &str) -> impl Future<Output = Result<(), SessionEnd>> {
         Box::pin(self.announce_one(id))
     }
 
-    /// Announces one container as the engine describes it now, or schedules a listing if the engine
-    /// does not.
+    /// Fetches one container and announces its current state, or schedules a full listing if that
+    /// fails.
     async fn announce_one(&mut self, id: &str) -> Result<(), SessionEnd> {
         let listing = match self.client.list_one(id).await {
             Ok(listing) => listing,
@@ -566,7 +577,8 @@ impl DockerWatcher {
         }
         let container = listing.containers.first();
         if container.is_some_and(|container| container.network_owner().is_some()) {
-            // Its ports are listed with another container.
+            // The container's ports are listed under the owner of its network, so a full listing is
+            // needed.
             return self.resync().await;
         }
         self.note_callers(&listing.containers, ListingScope::OneContainer)
@@ -585,7 +597,8 @@ impl DockerWatcher {
                 return Ok(());
             }
             if container.is_none() && self.announced.contains_key(short) {
-                // It has ended meanwhile. Only the event of its end, or else a listing, tells a crash from a stop.
+                // The container has exited in the meantime. Only its exit event or a full listing
+                // can tell a crash from a stop.
                 self.schedule_resync();
                 return self.hold_back(short).await;
             }
@@ -594,7 +607,8 @@ impl DockerWatcher {
         let before = self
             .announced
             .insert(instance.service.id.clone(), instance.clone());
-        // Publish before the comparison: an equal instance may have another residence.
+        // Publish before comparing: the address ownership may have changed even if the instance has
+        // not.
         self.publish();
         if before.as_ref() == Some(&instance) {
             return Ok(());
@@ -623,8 +637,8 @@ impl DockerWatcher {
         self.send(SourceEvent::Delete { id: id.to_owned() }).await
     }
 
-    /// Publishes all that follows from the announced instances. It precedes their events, so that the route to a container
-    /// has its residence from the beginning.
+    /// Publishes all state derived from the announced instances. Call this before sending their
+    /// events, so that a route never exists without its container's address ownership.
     fn publish(&mut self) {
         self.report.instances(self.announced.len());
         self.report.name_containers(self.announced.values());

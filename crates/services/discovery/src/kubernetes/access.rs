@@ -1,7 +1,9 @@
-//! Access to the API server: its address, the trusted certificates and the credentials, from files that change.
+//! Loads and caches the API server's address, trusted certificates and credentials, from files that
+//! may change.
 //!
-//! The token of a service account is valid for an hour, and the kubelet replaces it in time. So the files are read again
-//! after a minute, and at once after an error. Only a credential plug-in's result is kept for longer.
+//! A service account token is valid for an hour, and the kubelet replaces it before then. So the
+//! files are reread every minute, and immediately after an error. Only a credential plug-in's
+//! result is cached for longer.
 
 use std::{
     fmt, io,
@@ -24,13 +26,13 @@ use super::{
 use net::{connector::Address, pem, trusted_certs};
 use sys::files::{secret_file, user_file};
 
-/// Maximum time for which data from files is used.
+/// How long credentials read from files are cached.
 const CREDENTIALS_RELOAD_INTERVAL: Duration = Duration::from_secs(60);
 
 /// Configuration of the access to the API server.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Access {
-    /// At this address, with the files of a service account as pods have them.
+    /// Use this address and a service account's files, as mounted in pods.
     Account {
         /// The API server.
         server: Address,
@@ -39,7 +41,7 @@ pub enum Access {
         /// Directory with `token` and `ca.crt`. Without TLS they are optional.
         directory: PathBuf,
     },
-    /// By the current context of this file, which `kubectl` reads.
+    /// Use the current context of this kubeconfig file.
     Kubeconfig(PathBuf),
 }
 
@@ -101,7 +103,7 @@ impl CredentialCache {
             } => account(server, *has_tls, directory).await?,
             Access::Kubeconfig(path) => kubeconfig::read(path, &mut cached.plugins).await?,
         };
-        // Like kubectl, sends no credentials in plain text. This host is an exception, for `kubectl proxy`.
+        // Like kubectl, send no credentials without TLS, except to localhost for `kubectl proxy`.
         if credentials.tls.is_none() && !is_this_host(&credentials.server.host) {
             credentials.headers.clear();
         }
@@ -110,11 +112,11 @@ impl CredentialCache {
         Ok(credentials)
     }
 
-    /// Discards credentials that led to an error, as the files may be the cause: they are read again before the next
-    /// request. With `is_rejected`, a credential plug-in runs again, too.
+    /// Discards credentials that led to an error, so that the files are reread before the next
+    /// request. If `is_rejected`, the credential plug-in is also run again.
     pub(super) async fn discard(&self, credentials: &Arc<ClusterCredentials>, is_rejected: bool) {
         let mut cached = self.cached.lock().await;
-        // Another client may have replaced them.
+        // Another client may already have replaced the credentials.
         let is_current = |entry: &mut (_, Arc<_>)| Arc::ptr_eq(&entry.1, credentials);
         if cached.current.take_if(is_current).is_some() && is_rejected {
             cached.plugins.forget();

@@ -18,12 +18,12 @@ use net::{
 /// Maximum size of a kubeconfig or a certificate file, in bytes.
 pub(super) const FILE_BYTES_MAX: u64 = 4 << 20;
 
-/// Data from the files, as last read.
+/// The connection settings and credentials for a cluster, as last read from the files.
 pub(super) struct ClusterCredentials {
     pub(super) server: Address,
     /// Prefix of all paths, without a slash at its end.
     pub(super) path: String,
-    /// `None` is plain text.
+    /// TLS settings; `None` for plain HTTP.
     pub(super) tls: Option<Tls>,
     /// Credentials, as headers of each request.
     pub(super) headers: HeaderMap,
@@ -35,7 +35,7 @@ pub(super) struct Tls {
     pub(super) name: ServerName<'static>,
 }
 
-/// The header for a token from `source`.
+/// Builds the `Authorization` header value for a token. `source` names its origin in errors.
 pub(super) fn bearer(source: &dyn fmt::Display, token: &str) -> Result<HeaderValue, String> {
     if token.trim().is_empty() {
         return Err(format!("{source}: the token is empty"));

@@ -18,9 +18,9 @@ use tokio::{
 use super::yaml::parse;
 use sys::programs::{command::Group, reaper::ProcessReaper};
 
-/// Timeout of a program: some query a distant server.
+/// Timeout of a plug-in. Generous, because some query a remote server.
 const PLUGIN_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum length of its output that is read, in bytes.
+/// Maximum number of bytes read from a plug-in's output.
 const OUTPUT_BYTES_MAX: u64 = 64 << 10;
 /// Time before its expiry at which a credential is replaced.
 const RENEW_BEFORE_EXPIRY: Duration = Duration::from_secs(60);
@@ -51,7 +51,7 @@ struct Output {
 #[serde(rename_all = "camelCase")]
 pub(super) struct Credential {
     pub(super) token: Option<String>,
-    /// In PEM.
+    /// The client certificate, in PEM format.
     pub(super) client_certificate_data: Option<String>,
     pub(super) client_key_data: Option<String>,
     expiration_timestamp: Option<String>,
@@ -70,9 +70,9 @@ impl Credential {
 /// Runs plug-ins, and keeps the last credential until it expires or the server rejects it.
 #[derive(Default)]
 pub(super) struct PluginRunner {
-    /// Orphaned processes of the programs.
+    /// Reaps the plug-ins' orphaned child processes.
     pub(super) orphans: ProcessReaper,
-    /// The credential, with the plug-in and its input.
+    /// The last plug-in that ran, its input, and the credential that it returned.
     cached: Option<(Plugin, String, Credential)>,
 }
 
@@ -82,11 +82,11 @@ impl PluginRunner {
         self.cached = None;
     }
 
-    /// The credential of a plug-in. The path of the program is relative to `directory`. `cluster` is passed to programs
-    /// that request it.
+    /// Returns a plug-in's credential, running it unless a valid one is cached. The command's path
+    /// is relative to `directory`. `cluster` is passed to plug-ins that request it.
     ///
     /// # Errors
-    /// Returns the problem, with the program's standard error. Standard output is not repeated, as it contains tokens.
+    /// The error includes the plug-in's stderr, but never its stdout, which contains tokens.
     pub(super) async fn credential(
         &mut self,
         plugin: &Plugin,
@@ -108,7 +108,7 @@ impl PluginRunner {
 }
 
 impl Plugin {
-    /// Input of the program.
+    /// Builds the plug-in's input, the value of `KUBERNETES_EXEC_INFO`.
     fn info(&self, cluster: &Value) -> String {
         let wants_cluster = self.provide_cluster_info == Some(true);
         let info = json!({
@@ -160,7 +160,7 @@ impl Plugin {
     }
 }
 
-/// Beginning of the output; the rest is read and dropped.
+/// Reads up to [`OUTPUT_BYTES_MAX`] from a pipe, and discards the rest.
 async fn text(pipe: Option<impl AsyncRead + Unpin>) -> Vec<u8> {
     let mut text = Vec::new();
     if let Some(mut pipe) = pipe {

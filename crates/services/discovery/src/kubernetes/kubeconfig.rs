@@ -97,7 +97,8 @@ pub(super) async fn read(
 async fn load(path: &Path, plugins: &mut PluginRunner) -> Result<ClusterCredentials, String> {
     let text = user_file::read_async(path, FILE_BYTES_MAX).await;
     let text = text.map_err(|error| error.to_string())?;
-    // In YAML, a key behind such a character is another key, which would be ignored.
+    // Reject invisible characters: YAML would treat them as part of a key, which would then be
+    // silently ignored.
     invisible::check_lines(&text).map_err(|(line, found)| format!("line {line}: {found}"))?;
     let file: File = parse(text.as_bytes())?;
     let context = given(&file.current_context).ok_or("current-context: it is not set")?;
@@ -273,13 +274,13 @@ fn header(key: &str, text: &str) -> Result<HeaderValue, String> {
     Ok(value)
 }
 
-/// The entry with this name. Its value may be missing.
+/// Finds the list entry with this name. The inner `None` means that it has no value.
 fn named<'a, T>(list: &'a Option<Vec<Named<T>>>, name: &str) -> Option<Option<&'a T>> {
     let mut list = list.iter().flatten();
     Some(list.find(|entry| entry.name == name)?.what.as_ref())
 }
 
-/// An empty text counts as not set.
+/// Treats an empty string as unset.
 fn given(text: &Option<String>) -> Option<&str> {
     text.as_deref().filter(|text| !text.is_empty())
 }
@@ -292,7 +293,7 @@ async fn content(
     file: &Option<String>,
 ) -> Result<Option<Zeroizing<Vec<u8>>>, String> {
     if let Some(data) = given(data) {
-        // It may have line breaks.
+        // The base64 text may contain line breaks.
         let content = BASE64_MIME_PERMISSIVE.decode(data.as_bytes());
         let content = content.map_err(|_| format!("{key}-data: it is not base64"))?;
         return Ok(Some(Zeroizing::new(content)));
@@ -303,7 +304,7 @@ async fn content(
     let path = directory.join(file);
     let reading = sys::task::spawn_blocking(move || user_file::read_pem(&path, FILE_BYTES_MAX));
     let content = reading.await.map_err(|error| error.to_string())?;
-    // The error has no path, which may be the secret itself.
+    // Leave the path out of the error: the user may have put the secret itself there.
     let content = content.map_err(|error| format!("{key}: {error}"))?;
     Ok(Some(Zeroizing::new(content.as_bytes().to_owned())))
 }

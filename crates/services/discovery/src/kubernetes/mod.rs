@@ -1,15 +1,17 @@
-//! Pods of a Kubernetes cluster as a source: those of this node, or of all.
+//! Discovery source for Kubernetes pods, on this node or on all nodes.
 //!
-//! Pods, Services and nodes are followed by the API's watches (`reflector`; `watch` has the protocol, `transport` the
-//! connection, `access` and `kubeconfig` the credentials). Only the necessary fields are kept (`objects`), and the
-//! instances are derived from them without any I/O (`store`). While the API server is unreachable its pods stay as they
-//! were, until it answers again or the hold expires.
+//! Pods, Services and nodes are tracked with the API's watches (`reflector`; `watch` has the
+//! protocol, `transport` the connection, `access` and `kubeconfig` the credentials). Only the
+//! necessary fields are kept (`objects`), and the instances are derived from them without any I/O
+//! (`store`). While the API server is unreachable, its pods stay announced until it responds again
+//! or the hold time expires.
 //!
 //! Endpoint slices are not read: they only repeat the pod's own state, ready or terminating.
 //!
-//! The client is part of this crate: it needs a listing, a watch and some keys of a kubeconfig, and generated types
-//! reject a whole page for one odd object. Pods of all nodes are announced under the names of their nodes, so that two
-//! agents that announce one pod write one record. Such a host is no member, so its records are refreshed.
+//! This crate has its own client, because it only needs list, watch and a few kubeconfig keys, and
+//! because generated API types reject a whole page for one odd object. With all nodes, each pod is
+//! announced under its node's name, so that two agents that announce the same pod write the same
+//! record. Such a node is not a gossip member, so its records are refreshed periodically.
 
 mod access;
 mod credentials;
@@ -56,13 +58,13 @@ pub use self::access::Access;
 pub struct KubernetesConfig {
     /// The API server.
     pub access: Access,
-    /// Pods and Services of this namespace; `None` is all.
+    /// The namespace to watch for pods and Services; `None` means all namespaces.
     pub namespace: Option<String>,
-    /// Pods of all nodes, and not of this one alone.
+    /// Whether to announce the pods of all nodes, instead of only this node's.
     pub all_nodes: bool,
-    /// Timeout of the API server for each step of an answer.
+    /// Timeout for each step of a request to the API server.
     pub timeout: Duration,
-    /// Time for which instances stay while the API server is unreachable; `None` is without end.
+    /// How long instances stay announced while the API server is unreachable; `None` means forever.
     pub hold: Option<Duration>,
 }
 
@@ -89,10 +91,11 @@ pub async fn run(
     shutdown.run_until_cancelled(source.run(reflectors)).await;
 }
 
-/// Result that an agent would have: the number of instances, and the remarks about them.
+/// Lists the cluster once, and returns the number of instances that an agent would announce and
+/// their problems.
 ///
 /// # Errors
-/// Returns the reason why it would find no instances.
+/// Returns the problem that prevents the listing.
 pub async fn preview(
     config: KubernetesConfig,
     node: &str,
@@ -113,7 +116,7 @@ pub async fn preview(
     Ok((store.instances(), problems.collect()))
 }
 
-/// The problems among the remarks about a pod or node.
+/// Converts the diagnostics of a pod or node to problems, skipping [`TERMINATING`].
 fn problems(subject: &str, remarks: &[String]) -> Vec<Problem> {
     let faults = remarks.iter().filter(|remark| *remark != TERMINATING);
     let problem = |fault| Problem::warning("pods", format!("{subject}: {fault}")).about(subject);
@@ -171,7 +174,8 @@ struct KubernetesSource {
     report: StatusReporter,
     events_tx: SourceSender,
     hold: Option<Duration>,
-    /// Kinds of objects whose watch has failed, with the problem unless they are only listed again.
+    /// The object kinds that are not being watched, each with its problem, or `None` if it is just
+    /// being relisted.
     unwatched: BTreeMap<&'static str, Option<Problem>>,
     /// Start of the outage; `None` if all watches work.
     lost_at: Option<Instant>,
@@ -215,7 +219,7 @@ impl KubernetesSource {
                 let left = self.lost_at.get_or_insert_with(Instant::now).elapsed();
                 let left = self.hold.map(|hold| hold.saturating_sub(left));
                 self.unwatched.insert(T::PLURAL, Some(problem));
-                // One outage is one problem, whichever watch has failed last.
+                // Report one outage as one stable problem, whichever watch failed last.
                 if let Some(first) = self.unwatched.values().flatten().next().cloned() {
                     self.report
                         .lost("unreachable", first, self.store.instances(), left);
@@ -277,7 +281,8 @@ impl KubernetesSource {
 
     /// Time at which the instances of an unreachable server expire.
     fn hold_expires_at(&self) -> Option<Instant> {
-        // Also before the first listing: the cluster holds the instances of the previous agent.
+        // The hold also runs before the first listing, because the cluster still has the previous
+        // agent's instances.
         self.lost_at
             .filter(|_| !self.is_expired)?
             .checked_add(self.hold?)

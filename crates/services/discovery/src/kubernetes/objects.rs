@@ -1,7 +1,7 @@
 //! Objects of the Kubernetes API, reduced to a few fields of each, read one by one.
 //!
-//! An object is never rejected. A field that is missing, or has another form than it had for ten
-//! years, counts as absent, so that one odd pod hides no other.
+//! An object is never rejected. A field that is missing or has an unexpected type counts as absent,
+//! so that one odd pod cannot hide the others.
 
 use std::{collections::BTreeMap, fmt, net::IpAddr};
 
@@ -13,7 +13,7 @@ use serde_json::Value;
 pub(super) const NAME_LABEL: &str = "ServiceName";
 /// Label that hides a pod when its value is `false`.
 pub(super) const DISCOVER_LABEL: &str = "SidecarDiscover";
-/// Label with the mode of a pod.
+/// Label with a pod's proxy mode.
 pub(super) const MODE_LABEL: &str = "ProxyMode";
 /// Annotation with the name of a pod's main container. Others may have been injected before it.
 const CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
@@ -22,10 +22,10 @@ const CONTAINER_ANNOTATION: &str = "kubectl.kubernetes.io/default-container";
 pub(super) trait KubernetesObject:
     fmt::Debug + Clone + PartialEq + Send + Sync + 'static
 {
-    /// Its name in paths.
+    /// The resource name in API paths, such as `pods`.
     const PLURAL: &'static str;
 
-    /// Returns the key of an object, and its kept fields.
+    /// Extracts an object's key and the fields that we use from its JSON.
     fn read(object: &Value) -> (String, Self);
 }
 
@@ -60,7 +60,7 @@ pub(super) struct Pod {
     pub(super) namespace: String,
     pub(super) name: String,
     pub(super) labels: Labels,
-    /// Those of its annotations that are settings of its instance.
+    /// The pod's annotations that are load-balancing settings.
     pub(super) settings: Labels,
     /// Image of its main container.
     pub(super) image: String,
@@ -73,13 +73,13 @@ pub(super) struct Pod {
 /// State of a pod, as far as it matters here.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum PodState {
-    /// It accepts requests.
+    /// The pod is ready for requests.
     Ready,
-    /// It does not accept requests, for the reason that Kubernetes reports.
+    /// The pod is not ready, for the reason that Kubernetes reports.
     NotReady(String),
-    /// It is terminating.
+    /// The pod is being deleted.
     Terminating,
-    /// All its containers have ended for good.
+    /// All of the pod's containers have exited and will not restart.
     Ended,
 }
 
@@ -141,7 +141,7 @@ impl Pod {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct KubeService {
     pub(super) namespace: String,
-    /// Its display name, with the namespace.
+    /// `NAMESPACE/NAME`, for messages.
     pub(super) subject: String,
     /// Name of the service, from its label.
     pub(super) service: String,
@@ -200,7 +200,7 @@ fn node_port(port: &Value) -> Option<NodePort> {
 /// A node; its key is its name.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Node {
-    /// Its addresses, those for other machines of its network first.
+    /// The node's addresses, `InternalIP` before `ExternalIP`.
     addresses: Vec<IpAddr>,
 }
 

@@ -17,12 +17,13 @@ use sys::backoff::{Backoff, jittered};
 
 /// Minimum and maximum delay before a retry, unless the server asks for more.
 const BACKOFF: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(4));
-/// A watch that lasted this long was not refused, so the back-off starts over.
+/// The backoff is reset if a watch lasted at least this long.
 const BACKOFF_RESET_AFTER: Duration = Duration::from_secs(1);
-/// Failures that may pass by themselves are reported when they last this long.
+/// Transient failures are only reported once they have lasted this long.
 const GRACE_PERIOD: Duration = Duration::from_secs(3);
-/// Maximum age of a listing when a watch ends. A watch does not reveal that the cluster was restored from a backup: the
-/// server waits until its versions reach that of the request.
+/// When a watch ends, relist if the listing is older than this. A watch does not reveal that the
+/// cluster was restored from a backup: the server just waits until its resource version reaches the
+/// requested one.
 const RELIST_INTERVAL: Duration = Duration::from_secs(600);
 
 /// An item from the watch loop.
@@ -37,12 +38,12 @@ pub(super) enum ReflectorEvent<T> {
     Lost(Problem),
 }
 
-/// The next item, and the follower that produces the items after it.
+/// A future for the next event, which also returns the task that produces the following ones.
 type Next<T> = Pin<Box<dyn Future<Output = (ReflectorEvent<T>, ReflectorTask<T>)> + Send>>;
 
 /// The watch loop for objects of one kind.
 pub(super) struct Reflector<T> {
-    /// Continues where it was after a caller has dropped [`Reflector::next`].
+    /// The pending future, stored so that it resumes if a caller drops [`Reflector::next`].
     next: Next<T>,
 }
 
@@ -83,7 +84,7 @@ enum ReflectorError {
 }
 
 struct ReflectorTask<T> {
-    /// The problem of any failure, without cause and remedy.
+    /// Template of the problem reported for any failure, without cause and remedy.
     outage: Problem,
     transport: Transport,
     list_watch: ListWatch<T>,
@@ -91,9 +92,10 @@ struct ReflectorTask<T> {
     watch: Option<ApiResponse>,
     /// Time at which the last watch was opened; `None` after an error.
     opened_at: Option<Instant>,
-    /// Time of the first failure since the last success, and whether the server has answered since then.
+    /// Time of the first failure since the last success, and whether the server has responded since
+    /// then.
     failing_since: Option<(Instant, bool)>,
-    /// Pause that the server requested with its last answer.
+    /// The `Retry-After` delay of the last response.
     retry_after: Option<Duration>,
     backoff: Backoff,
     /// Time of the next attempt.
@@ -143,7 +145,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         tracing::debug!(kind, error = %describe_error(error), "a request to the Kubernetes API failed");
         self.watch = None;
         let opened_at = self.opened_at.take();
-        // The listing does not wait: the transport limits the rate of watches, and so that of expired ones.
+        // Relist without backoff. The transport already rate-limits watches, and so their expiry
+        // too.
         if matches!(error, ReflectorError::Watch(WatchError::Expired)) {
             self.next_at = now;
             return Some(ReflectorEvent::Listing);
@@ -153,13 +156,14 @@ impl<T: KubernetesObject> ReflectorTask<T> {
         }
         let pause = self.retry_after.take().unwrap_or_default();
         self.next_at = now + jittered(self.backoff.next_pause()).max(pause);
-        // The time without a server does not count for its first answers.
+        // Restart the grace period when the server goes from unreachable to responding, or back.
         let has_answered = matches!(error, ReflectorError::Watch(_));
         self.failing_since
             .take_if(|failure| failure.1 != has_answered);
         let (failing_since, _) = *self.failing_since.get_or_insert((now, has_answered));
-        // A server that has just started refuses all requests for a moment, as it has not read the permissions yet. One
-        // that is overloaded or about to stop refuses some. One with many changes does not keep the pages of a listing.
+        // These errors are usually transient. A server that has just started denies all requests
+        // until it has loaded the permissions; an overloaded or stopping one rejects some; and a
+        // busy one expires the pages of a listing.
         let is_brief = opened_at.is_some()
             || matches!(
                 error,
@@ -244,7 +248,8 @@ impl<T: KubernetesObject> ReflectorTask<T> {
     }
 }
 
-/// The command that permits reading this kind of objects in a namespace, or in all.
+/// Returns the `kubectl` command that grants read access to this kind of object, in one namespace
+/// or in all.
 fn grant(kind: &str, namespace: Option<&str>) -> String {
     match (kind, namespace) {
         ("nodes", _) | (_, Some("default")) => "kubectl apply -f docs/kubernetes/rbac.yaml".into(),
@@ -314,7 +319,7 @@ mod tests {
     #[tokio::test]
     async fn remedy_names_the_setting_or_rbac_file() {
         let advice = |code| task().problem(&refused(code)).advice();
-        // Go's answer to plain text at a port with TLS.
+        // Go servers return 400 for plain HTTP on a TLS port.
         assert!(advice(400).contains("SIDECAR_KUBECONFIG"));
         assert!(advice(403).ends_with("/rbac.yaml"));
         assert!(grant("pods", Some("default")).ends_with("/rbac.yaml"));

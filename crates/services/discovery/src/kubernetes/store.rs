@@ -20,9 +20,9 @@ use crate::{CheckSpec, EngineHealth, Instance, SourceEvent, find_forbidden_char,
 const OBJECTS_MAX: usize = 300_000;
 /// Maximum length of Kubernetes' message about a pod that is shown, in characters.
 const REASON_CHARS_MAX: usize = 300;
-/// The kind of check that uses Kubernetes' own result.
+/// The health check type that uses the pod's readiness.
 const READINESS_CHECK: &str = "Kubernetes";
-/// Remark about a pod that ends. It is part of every rollout, and no problem.
+/// Notice for a terminating pod. That happens in every rollout, so it is not a problem.
 pub(super) const TERMINATING: &str = "it is terminating and gets no new connections";
 
 /// Changes for the health checks and for the status.
@@ -30,16 +30,16 @@ pub(super) const TERMINATING: &str = "it is terminating and gets no new connecti
 pub(super) struct StoreUpdate {
     /// Events for the health checks.
     pub(super) events: Vec<SourceEvent>,
-    /// All remarks about these pods, which replace earlier ones.
+    /// The diagnostics of each affected pod, replacing its earlier ones.
     pub(super) remarks: Vec<(String, Vec<String>)>,
-    /// Whether no other pod has remarks.
+    /// Whether `remarks` covers all pods, so that all other diagnostics can be dropped.
     pub(super) is_complete: bool,
 }
 
 /// The objects, and the keys of the announced pods.
 #[derive(Debug)]
 pub(super) struct KubernetesStore {
-    /// The node with the announced pods; `None` for all nodes.
+    /// The node whose pods are announced; `None` for all nodes.
     node: Option<String>,
     pods: ObjectStore<Pod>,
     services: ObjectStore<KubeService>,
@@ -175,8 +175,8 @@ impl KubernetesStore {
         update
     }
 
-    /// The instance for a pod, if it is to be announced, and the remarks for its owner. `services` are
-    /// those with its claim, in the order of their names.
+    /// Converts a pod to an instance, if it is to be announced, and diagnostics. `services` are the
+    /// Services with the same namespace and `ServiceName`, sorted by name.
     fn map_pod(
         &self,
         key: &str,
@@ -212,7 +212,7 @@ impl KubernetesStore {
             image: pod.image.clone(),
             created: pod.created,
             hostname: pod.node.clone(),
-            // Go Sidecar's value for no ports.
+            // Go Sidecar encodes an empty port list as null.
             ports: Some(ports).filter(|ports| !ports.is_empty()),
             updated: Timestamp::EPOCH,
             proxy_mode: mode.unwrap_or_default().as_str().to_owned(),
@@ -257,12 +257,12 @@ impl KubernetesStore {
 }
 
 impl Pod {
-    /// Its display name.
+    /// Returns `NAMESPACE/NAME`, for messages.
     fn subject(&self) -> String {
         format!("{}/{}", self.namespace, self.name)
     }
 
-    /// Namespace and service, which join pods and Services.
+    /// The namespace and service name, by which pods are matched to Services.
     fn service_key(&self) -> (&str, &str) {
         (&self.namespace, self.label(NAME_LABEL))
     }
@@ -274,8 +274,8 @@ impl KubeService {
     }
 }
 
-/// Ports at which a node offers these Services to clients of the pod; if two have the same port, the first one counts.
-/// Adds a remark for each reason why clients do not reach the pod.
+/// Returns the node ports through which these Services reach the pod. If two have the same service
+/// port, the first wins. Adds a diagnostic for each reason why clients cannot reach the pod.
 fn open_ports(
     pod: &Pod,
     services: &[&KubeService],
@@ -334,7 +334,7 @@ fn open_ports(
 #[derive(Debug)]
 struct ObjectStore<T> {
     current: BTreeMap<String, T>,
-    /// The incomplete listing.
+    /// The objects of the listing in progress.
     pending: BTreeMap<String, T>,
     is_listed: bool,
 }

@@ -1,11 +1,11 @@
-//! Recorded answers of a Kubernetes API server, for the tests of this crate and for the scripted server of the black-box
-//! tests. `tests/vectors/kubernetes/README.md` describes them.
+//! Recorded responses of a Kubernetes API server, for the tests of this crate and for the scripted
+//! server of the black-box tests. `tests/vectors/kubernetes/README.md` describes them.
 
 use std::{fs, path::Path};
 
 use serde_json::Value;
 
-/// An answer as received, with its head.
+/// Returns a recorded response as received, including its headers.
 pub(crate) fn answer(name: &str) -> Vec<u8> {
     let file = format!("crates/services/discovery/tests/vectors/kubernetes/{name}.http");
     let directories = Path::new(env!("CARGO_MANIFEST_DIR")).ancestors();
@@ -16,7 +16,7 @@ pub(crate) fn answer(name: &str) -> Vec<u8> {
     fs::read(path).expect("recordings are readable")
 }
 
-/// The body of an answer.
+/// Returns the body of a recorded response.
 pub(crate) fn body(name: &str) -> String {
     let response = String::from_utf8(answer(name)).expect("recordings are UTF-8");
     let (head, mut rest) = response

@@ -13,12 +13,13 @@ use super::*;
 use net::connector::Address;
 use net::test_tls::acceptor;
 
-/// A server that answers each request with the right `Authorization` with an empty list; watches stay open.
+/// A server that responds with an empty list to each request with the right `Authorization`.
+/// Watches stay open.
 pub(super) struct Server {
     pub(super) authorization: String,
     /// Beginning of all paths.
     pub(super) prefix: String,
-    /// Recorded answers to the next requests, the last one first.
+    /// Recorded responses for the next requests, in reverse order.
     pub(super) faults: Mutex<Vec<&'static str>>,
 }
 

@@ -1,7 +1,7 @@
 //! Transport for requests to the API server, with credentials, TLS and limits.
 //!
-//! Each watch loop has a transport of its own. Its requests are sent one after the other and share a
-//! connection, which a watch then occupies. This module does not interpret the answers.
+//! Each watch loop has its own transport. Its requests are sent sequentially over one connection,
+//! which a watch then occupies. This module does not interpret the responses.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,14 +30,14 @@ use net::{
 const PAGE_BYTES_MAX: usize = 64 << 20;
 /// Minimum interval between watches, so that a server that ends each at once is not queried continuously.
 const WATCH_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// Timeout of a silent watch: its end may have been lost on the network.
+/// Idle timeout of a watch, in case the server's closing of it was lost on the network.
 const WATCH_IDLE_TIMEOUT: Duration = Duration::from_secs(WATCH_SECONDS + 5);
 /// Keepalive interval. A server that vanished is detected after about three times this.
 const KEEPALIVE: Duration = Duration::from_secs(5);
-/// Maximum pause that a server may ask for.
+/// Upper limit for a server's `Retry-After` delay.
 const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
-/// Reason for a missing answer. A retry may succeed.
+/// Why a request got no response. A retry may succeed.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum ApiError {
     /// The credentials or settings are not sufficient for a request.
@@ -60,7 +60,7 @@ pub(super) enum ApiError {
 pub(super) struct Connector {
     pub(super) credential_cache: Arc<CredentialCache>,
     pub(super) dialer: Dialer,
-    /// Timeout for each step: connecting, the head of an answer, the next part of a page.
+    /// Timeout for each step: connecting, receiving the response headers, and each chunk of a page.
     pub(super) timeout: Duration,
 }
 
@@ -173,7 +173,7 @@ impl Transport {
     }
 }
 
-/// The HTTP request for a question.
+/// Builds the HTTP request for an API request.
 fn request(
     api_request: &ApiRequest,
     credentials: &ClusterCredentials,
@@ -199,18 +199,18 @@ fn pause(value: &HeaderValue) -> Option<Duration> {
     Some(Duration::from_secs(seconds).min(RETRY_AFTER_MAX))
 }
 
-/// Answer of the server.
+/// A response from the API server, whose body is still to be read.
 pub(super) struct ApiResponse {
     pub(super) status: StatusCode,
-    /// Pause that the server requests before a retry.
+    /// The response's `Retry-After` delay.
     pub(super) retry_after: Option<Duration>,
     body: Body,
-    /// Timeout for the next part.
+    /// Timeout for each chunk of the body.
     silence: Duration,
 }
 
 impl ApiResponse {
-    /// The next part, or `None` at the end.
+    /// Returns the next chunk of the body, or `None` at the end.
     pub(super) async fn more(&mut self) -> Result<Option<Bytes>, ApiError> {
         let piece = timeout(self.silence, self.body.next()).await;
         Ok(piece.map_err(|_| ApiError::Late(self.silence))??)

@@ -1,11 +1,12 @@
-//! Watch protocol for one kind of objects: the next request, and the meaning of the answers. Pure.
+//! The Kubernetes list-and-watch protocol for one kind of object: builds the next request and
+//! interprets the responses. Pure.
 //!
 //! A listing comes first, in pages; then a watch reports every later change. A watch may end anywhere, even
 //! within a line: the next one continues after the last reported change. If the server no longer has the
 //! changes since then, the listing starts over.
 //!
-//! Several API servers have caches of different age. Only the first listing may come from any of them; later ones
-//! are consistent, as an older state would revive pods that have ended.
+//! API servers have caches of different ages. Only the first listing may come from such a cache;
+//! later ones are consistent reads, as an older state would revive pods that have terminated.
 
 use std::collections::VecDeque;
 
@@ -22,7 +23,7 @@ const PAGE_OBJECTS_MAX: u32 = 250;
 pub(super) const WATCH_SECONDS: u64 = 290;
 /// Maximum size of an object in a watch: etcd stores none above 3 MiB.
 const OBJECT_BYTES_MAX: usize = 4 << 20;
-/// Status code for a version that the server no longer has the changes after.
+/// The status code for a resource version that is too old to watch from.
 const HTTP_GONE: u16 = 410;
 
 /// Selection of objects.
@@ -32,7 +33,8 @@ pub(super) struct Selection {
     pub(super) namespace: Option<String>,
     pub(super) labels: Option<String>,
     pub(super) fields: Option<String>,
-    /// Whether the objects are few: they are listed in one page, which servers take from their cache.
+    /// Whether there are few enough objects to list them in one page, which the server serves from
+    /// its cache.
     pub(super) from_cache: bool,
 }
 
@@ -41,7 +43,7 @@ pub(super) struct Selection {
 pub(super) struct ApiRequest {
     /// Path and query.
     pub(super) path: String,
-    /// Whether the answer is a watch, not a page.
+    /// Whether the request opens a watch, instead of fetching a page.
     pub(super) is_watch: bool,
 }
 
@@ -60,12 +62,12 @@ pub(super) enum Event<T> {
     Delete(Object<T>),
 }
 
-/// An unusable answer.
+/// An error response, or one that cannot be used.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum WatchError {
     #[error("HTTP status {code}: {message}")]
     Refused { code: u16, message: String },
-    /// A watch cannot go on where the last answer ended.
+    /// The watch cannot resume from the last resource version.
     #[error("its history since the last answer has expired")]
     Expired,
     #[error("malformed response of the Kubernetes API: {0}")]
@@ -76,14 +78,14 @@ pub(super) enum WatchError {
     NoVersion,
 }
 
-/// Position of the next request.
+/// What the next request asks for.
 #[derive(Debug, PartialEq, Eq)]
 enum ListPosition {
     /// The first listing, in any version that the server has in its cache.
     Cached,
     /// The first page of a listing of the latest state.
     Start,
-    /// The latest state without a limit, as the server did not keep it for all pages.
+    /// An unpaginated listing of the latest state, after the server expired a paginated one.
     Whole,
     /// The page with this token.
     Page(String),
@@ -113,7 +115,7 @@ impl<T: KubernetesObject> ListWatch<T> {
         }
     }
 
-    /// The next event from the answers. All events are to be taken before the next question.
+    /// Takes the next event from the responses. Drain all events before the next request.
     pub(super) fn event(&mut self) -> Option<Event<T>> {
         self.events.pop_front()
     }
@@ -158,7 +160,7 @@ impl<T: KubernetesObject> ListWatch<T> {
     /// Processes a page.
     ///
     /// # Errors
-    /// When the page is invalid; then the listing starts over.
+    /// Fails if the page is invalid. The listing then starts over.
     pub(super) fn receive_page(&mut self, body: &[u8]) -> Result<(), WatchError> {
         let position = std::mem::replace(&mut self.position, ListPosition::Start);
         let Page { metadata, items } = serde_json::from_slice(body)?;

@@ -1,4 +1,5 @@
-//! Parser for the YAML or JSON of kubeconfigs and credential plug-ins. Its errors repeat no value.
+//! Parses the YAML or JSON of kubeconfigs and credential plug-ins. Errors never quote a value, as
+//! it may be a secret.
 
 use serde::de::DeserializeOwned;
 use yaml_serde::Location;
@@ -8,11 +9,12 @@ use sys::files::user_file;
 /// Parses YAML, of which JSON is a subset.
 ///
 /// # Errors
-/// Returns the position and the kind of the mistake.
+/// Returns the position and kind of the error.
 pub(super) fn parse<T: DeserializeOwned>(text: &[u8]) -> Result<T, String> {
     yaml_serde::from_slice(text).map_err(|error| {
         let message = user_file::without_value(&error.to_string());
-        // The parser omits the start of the text, and gives only the offset of a character that YAML forbids.
+        // The parser gives no position for errors at the start of the text, and only a byte offset
+        // for a character that YAML forbids.
         let (problem, offset) = match message.rsplit_once(" at position ") {
             Some((problem, offset)) => (problem, offset.parse().unwrap_or_default()),
             None => (&*message, 0),

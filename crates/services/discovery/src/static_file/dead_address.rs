@@ -1,36 +1,39 @@
-//! Decides when a DNS name with several addresses gives up the one in use, and for which. Pure.
+//! Decides when a DNS name with several addresses fails over from the address in use, and to which
+//! one. Pure.
 //!
-//! A health check tests only the address in use, so the others have to be tried. If all fail, the name returns to the first one
-//! and stays there between trials: the others may be replicas that never pass.
+//! A health check only tests the address in use, so the others have to be tried in turn. If all
+//! fail, the name returns to the first one and stays there between rounds, since the others may be
+//! replicas that never pass.
 
 use std::{net::IpAddr, time::Duration};
 
 use sys::backoff::Backoff;
 use tokio::time::Instant;
 
-/// Time for which an address may accept no connection although a check passes. That check may use another address, or none.
+/// How long an address may refuse all connections while its health check still passes. That check
+/// may use another address, or none.
 const CLOSED_MAX: Duration = Duration::from_secs(10);
-/// Delays between trials of all other addresses.
+/// Backoff between rounds of trying all other addresses.
 const TRIAL_DELAYS: Backoff = Backoff::new(Duration::from_secs(10), Duration::from_secs(60));
 
-/// Results of the checks of all instances with the name.
+/// Combined health check result of all instances that use the DNS name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Checks {
-    /// One of them is healthy, or not known to fail.
+    /// At least one instance is healthy, or not known to be failing.
     Passing,
-    /// All have failed, but not yet at the address in use.
+    /// All instances are failing, but have not failed at the current address yet.
     Pending,
     Failed,
 }
 
-/// Facts about the address in use.
+/// The health of the address in use.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct Observation {
     pub(super) address: IpAddr,
     pub(super) checks: Checks,
     /// Number of the name's TCP ports.
     pub(super) ports: usize,
-    /// Number of those that accept connections.
+    /// Number of TCP ports that accept connections.
     pub(super) open_ports: usize,
 }
 
@@ -65,8 +68,8 @@ impl Outage {
         }
     }
 
-    /// Returns the address to use from now on, if it is another. `alternatives` come with the number of their open ports, in the
-    /// order in which they are tried.
+    /// Returns the address to switch to, if any. `alternatives` holds the other addresses with
+    /// their number of open ports, in the order in which to try them.
     pub(super) fn next_address(
         &mut self,
         current: Observation,
@@ -108,8 +111,8 @@ impl Outage {
 mod tests {
     use super::*;
 
-    /// Runs three minutes with a server for each number of open ports, of two. A check takes 1 s. Returns the seconds at which the
-    /// address changes, each with the next server.
+    /// Simulates three minutes with one server per entry of `open_ports` (out of two ports). A
+    /// check takes 1 s. Returns the second of each switch, and the server switched to.
     fn switches(checks: Checks, open_ports: &[usize]) -> Vec<(u64, u8)> {
         let (start, address) = (Instant::now(), |server| IpAddr::from([10, 0, 0, server]));
         let servers = u8::try_from(open_ports.len()).unwrap();

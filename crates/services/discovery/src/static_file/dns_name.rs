@@ -1,4 +1,5 @@
-//! One DNS name of the static file: its address in use, and the facts that decide on that.
+//! The state of one DNS name in the static file: the address in use, and the inputs for choosing
+//! it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -22,13 +23,13 @@ const ALTERNATIVES_MAX: usize = 8;
 /// State of one name.
 #[derive(Debug, Default)]
 pub(super) struct DnsName {
-    /// IDs of the instances that have it.
+    /// IDs of the instances that use this name.
     pub(super) instances: BTreeSet<String>,
-    /// Their ports with this name.
+    /// The ports that use this name.
     pub(super) ports: BTreeSet<PortKey>,
     pub(super) address: Option<IpAddr>,
     pub(super) former: FormerAddresses,
-    /// Present for the host's own name: the ports on which a server has listened.
+    /// Only set if the name is this host's own: for each port, where its server was seen listening.
     pub(super) own_ports: Option<BTreeMap<PortKey, Listening>>,
     outage: Option<Outage>,
 }
@@ -42,7 +43,7 @@ impl DnsName {
         }
     }
 
-    /// Takes the address that was selected from the `listed` ones.
+    /// Switches to `address`, which was selected from the `listed` DNS results.
     pub(super) fn resolve_to(
         &mut self,
         name: &str,
@@ -54,7 +55,8 @@ impl DnsName {
             return;
         };
         self.outage = None;
-        // Then the preferred family has become available, which is no failover.
+        // If the old address is still listed, the preferred IP family has just become available.
+        // That is not a failover.
         if listed.contains(&old) {
             return;
         }
@@ -94,7 +96,8 @@ impl DnsName {
         Vec::from_iter(addresses.flat_map(|ip| self.tcp_ports().map(move |port| (ip, port))))
     }
 
-    /// Notes where the servers of the host's own name listen. Returns whether that has changed.
+    /// For the host's own name, records which addresses its servers listen on. Returns whether that
+    /// changed.
     pub(super) fn locate_servers(&mut self, tests: &PortTests, local_ip: IpAddr) -> bool {
         let (Some(own_ports), Some(address)) = (&mut self.own_ports, self.address) else {
             return false;
@@ -111,8 +114,8 @@ impl DnsName {
         *own_ports != before
     }
 
-    /// Changes to one of the `alternatives` if the address in use has failed, and returns that. `failing` is
-    /// [`catalog::LocalHost::failing_targets`].
+    /// If the address in use has failed, switches to one of the `alternatives` and returns it.
+    /// `failing` is [`catalog::LocalHost::failing_targets`].
     pub(super) fn leave_dead_address(
         &mut self,
         alternatives: &[IpAddr],

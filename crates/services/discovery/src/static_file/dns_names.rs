@@ -39,7 +39,7 @@ const FORMER_ADDRESSES_MAX: usize = 8;
 #[derive(Debug)]
 pub struct DnsNames {
     tracker: NameTracker,
-    /// By lower-case name.
+    /// The state of each DNS name, by lower-case name.
     names: BTreeMap<String, DnsName>,
     /// Services of the file with `OnUnhealthy=close`.
     closing_services: BTreeSet<String>,
@@ -60,10 +60,12 @@ impl DnsNames {
         config: &StaticConfig,
         host_tx: watch::Sender<LocalHost>,
     ) -> Self {
-        // Other hosts connect to the address too, and are known to have the family of the advertised one.
+        // Prefer the IP family of the advertised address: other hosts connect too, and are known to
+        // support it.
         let mut tracker =
             NameTracker::new(resolver, INTERVAL).preferring_family_of(config.advertise_ip);
-        // These are the previous agent's, so a failover between the two agents counts as one.
+        // Start from the previous agent's addresses, so that a failover during the agent's restart
+        // is detected.
         let mut names = BTreeMap::new();
         for (name, address) in &host_tx.borrow().static_addresses {
             tracker.insert(name, Some(*address));
@@ -86,7 +88,8 @@ impl DnsNames {
         self.set_instances(instances);
         self.tracker.settle(timeout).await;
         self.take_addresses();
-        // A port of the host's own name is never announced at the wrong address first. These tests are local, and so quick.
+        // Test the host's own name first, so that its ports are never announced at the wrong
+        // address. These tests are local and fast.
         let tests = PortTests::run(self.ports_to_test(|name| name.own_ports.is_some())).await;
         self.evaluate(&tests);
         self.publish();
@@ -138,7 +141,7 @@ impl DnsNames {
         }
     }
 
-    /// Takes the results of the lookups.
+    /// Applies the results of the DNS lookups.
     fn take_addresses(&mut self) {
         for (text, address) in self.tracker.addresses() {
             let Some(name) = self.names.get_mut(&text) else {
@@ -160,7 +163,7 @@ impl DnsNames {
         }))
     }
 
-    /// The advertised address, or the one that takes its place behind NAT.
+    /// The advertised address or, behind NAT, the local address that it maps to.
     fn local_ip(&self) -> IpAddr {
         source_towards(self.advertise_ip).unwrap_or(self.advertise_ip)
     }
@@ -246,7 +249,8 @@ impl DnsNames {
             }
         }
         let mut traits = service.traits.clone();
-        // Go Sidecar leaves out an instance if only some of its service have traits.
+        // Only set this tag where it is needed: Go Sidecar drops an instance if only some instances
+        // of its service have tags.
         if self.closing_services.contains(&service.name) {
             let former = former.into_iter().take(FORMER_ADDRESSES_MAX);
             traits.set_former_addresses(&Vec::from_iter(former));

@@ -1,7 +1,9 @@
-//! Tells a failover from a rotation, and so decides which addresses a DNS name has left for good. Pure.
+//! Distinguishes a DNS failover from round-robin rotation, to decide which addresses a name has
+//! left for good. Pure.
 //!
-//! Connections have to leave a former primary, but may stay at the replicas among which a reader endpoint rotates. One change
-//! looks the same in both cases, so the rate of changes decides.
+//! Connections to a former primary must be closed, but those to the replicas behind a rotating
+//! reader endpoint may stay. A single change looks the same in both cases, so the rate of changes
+//! decides.
 
 use std::{net::IpAddr, time::Duration};
 
@@ -13,7 +15,8 @@ const SERIES_GAP: Duration = Duration::from_secs(300);
 const FAILOVERS_MAX: u32 = 2;
 /// A rotation is over after this many times the longest gap between its changes.
 const GAPS_AWAITED: u32 = 3;
-/// Minimum of that time. Name servers whose caches disagree cause a short rotation after a failover.
+/// Minimum time without a change before a rotation is over. Name servers with inconsistent caches
+/// cause a short rotation after a failover.
 const ROTATION_MIN: Duration = Duration::from_secs(15);
 /// Maximum number of addresses to remember. They are gossiped, and a name may never repeat one.
 const ADDRESSES_MAX: usize = 4;

@@ -18,17 +18,17 @@ pub(super) fn is_own_name(name: &str, address: IpAddr, hostnames: &[String]) -> 
 /// The addresses on which the server of a port listens.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default)]
 pub(super) enum Listening {
-    /// Only on the address of the name, which is announced.
+    /// Only on the loopback address that the name resolves to, which is then announced.
     #[default]
     Loopback,
     /// Only on the advertised address, which is announced.
     Advertised,
-    /// The advertised address is announced, and this host uses the address of the name.
+    /// On both. The advertised address is announced, and this host uses the loopback address.
     Both,
 }
 
 impl Listening {
-    /// Returns the result of a test; `None` while the server is down.
+    /// Classifies the results of the two port tests; `None` while the server is down.
     pub(super) fn of(on_loopback: bool, on_advertised: bool) -> Option<Self> {
         match (on_loopback, on_advertised) {
             (true, true) => Some(Self::Both),

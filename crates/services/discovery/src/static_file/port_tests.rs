@@ -1,4 +1,4 @@
-//! Tests of the ports behind DNS names, which the servers do not notice.
+//! Tests whether the ports behind DNS names are open, without the servers noticing.
 
 use std::{
     collections::BTreeMap,
@@ -11,12 +11,12 @@ use futures_util::{StreamExt as _, stream};
 use net::hairpin;
 use tokio::time::timeout;
 
-/// Timeout of a test. Linux repeats a lost connection request after 1 s.
+/// Timeout of a test, long enough for Linux to retransmit a lost SYN after 1 s.
 const TIMEOUT: Duration = Duration::from_millis(1500);
 /// Maximum number of concurrent tests.
 const TESTS_MAX: usize = 32;
 
-/// A real port.
+/// The protocol and number of a real port, as opposed to a ServicePort.
 pub(super) type PortKey = (Protocol, u16);
 
 /// Whether a server listens, for each tested port.
@@ -24,7 +24,7 @@ pub(super) type PortKey = (Protocol, u16);
 pub(super) struct PortTests(BTreeMap<(IpAddr, PortKey), bool>);
 
 impl PortTests {
-    /// Tests these ports. Those of UDP have to be on this host.
+    /// Tests these ports. UDP ports must be on this host.
     pub(super) async fn run(ports: Vec<(IpAddr, PortKey)>) -> Self {
         let tests = stream::iter(ports).map(|(ip, (protocol, port))| async move {
             let listens = hairpin::listens(protocol, SocketAddr::new(ip, port));
@@ -36,7 +36,8 @@ impl PortTests {
         Self(tests.buffer_unordered(TESTS_MAX).collect().await)
     }
 
-    /// `None` if the port was not tested: a name may have changed since the tests began.
+    /// Returns whether a server listens on the port; `None` if it was not tested, as a name may
+    /// have changed since the tests began.
     pub(super) fn is_open(&self, ip: IpAddr, port: PortKey) -> Option<bool> {
         self.0.get(&(ip, port)).copied()
     }

@@ -120,7 +120,7 @@ impl RawService {
     /// The instance's record; `hostname` and `ip` are the defaults for missing values.
     pub(super) fn record(&self, hostname: &str, ip: IpAddr, created: Timestamp) -> Service {
         let mut record = self.plain_record(hostname, ip, created);
-        // `check` has found no mistake.
+        // Ignore the diagnostics: `check` has already validated these settings.
         self.add_balancing(&mut record);
         record
     }
@@ -252,7 +252,8 @@ object!(RawCheck, "a check such as {\"Type\": \"HttpGet\", \"Args\": \"http://â€
     "Fall" => fall,
 });
 
-/// Parses a number or a text. Each method of the visitor has a function that returns `None` for an invalid value.
+/// Implements `Deserialize` for a scalar. Each visitor method is given a closure that returns
+/// `None` for an invalid value.
 macro_rules! scalar {
     ($type:ident, $expected:literal, $($method:ident($kind:ident: $raw:ty) => $read:expr),+) => {
         impl<'de> Deserialize<'de> for $type {
@@ -324,7 +325,7 @@ scalar!(Setting, "a text, true or false",
     visit_str(Str: &str) => |text| Some(Setting(text.to_owned()))
 );
 
-/// The same for a key that other tools use too, so any other value is none of ours.
+/// Like [`Setting`], for a key that other tools use too: a value of any other type is ignored.
 #[derive(Debug, Default)]
 struct SharedSetting(String);
 
@@ -359,7 +360,8 @@ impl<'de> Deserialize<'de> for Preference {
     }
 }
 
-/// A number of results, written as a number or as text, kept as text; empty when not given.
+/// A rise or fall count, written as a number or a string and kept as a string; empty when not
+/// given.
 #[derive(Debug, Default)]
 pub(super) struct Count(pub(super) String);
 
@@ -382,7 +384,7 @@ fn within<E: Error>(place: impl fmt::Display, error: E) -> E {
     E::custom(format_args!("{place}{joint}{text}"))
 }
 
-/// An array with the position in its errors, counted from 0.
+/// An array whose errors include the zero-based index of the failing item.
 #[derive(Debug)]
 pub(super) struct List<T>(pub(super) Vec<T>);
 

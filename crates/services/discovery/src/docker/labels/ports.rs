@@ -1,9 +1,9 @@
 //! Ports of a container: their address, number and ServicePort in its record. Pure.
 //!
-//! The number of a published port is announced only with an address of the same binding. A wildcard
-//! binding stands for the advertise address if both are of one family: since Docker 20.10 the same
-//! number may lead to another container in the other family. Engines that list no address (Podman)
-//! mean both.
+//! A published port is only announced with an address of its own binding. A wildcard binding maps
+//! to the advertise address only if both are of the same IP family: since Docker 20.10, the same
+//! port number may belong to another container in the other family. A binding without an address
+//! (Podman) covers both families.
 //!
 //! A port that has a ServicePort and is not published is private: it has the container's own address and number.
 //! One that is published only at a loopback address is announced twice: as it is, and as a private port for tunnels.
@@ -33,13 +33,14 @@ const BINDINGS_MAX: usize = 1024;
 /// The ports of one container.
 #[derive(Debug, Default)]
 pub(super) struct Ports {
-    /// Ports of the record, in the engine's order and without duplicates; private ones last.
+    /// Ports of the service record, deduplicated, in Docker's order with private ports last.
     pub(super) announced: Vec<Port>,
     /// All TCP bindings, sorted.
     pub(super) bindings: Vec<Binding>,
 }
 
-/// Published TCP and UDP ports; with the label `SidecarNetwork`, the container's own.
+/// Returns the published TCP and UDP ports, or the container's own ports if it has the label
+/// `SidecarNetwork`.
 pub(super) fn ports(
     container: &Container,
     advertise_ip: IpAddr,
@@ -69,8 +70,8 @@ pub(in crate::docker) fn private_ports(
     ports
 }
 
-/// The ports of a container that have a ServicePort and are not published, unless their labels are mistakes. A port that
-/// is not exposed is one of TCP.
+/// Returns the unpublished ports that have a valid `ServicePort_` label. A port that is not exposed
+/// either is assumed to be TCP.
 fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     let mut private = BTreeSet::new();
     for (label, value) in container.labels() {
@@ -93,8 +94,8 @@ fn unpublished_ports(container: &Container) -> BTreeSet<(u16, Protocol)> {
     private
 }
 
-/// Adds those of the `inspected` ports to a container that may be private ones. Docker lists no port for a container in an
-/// internal network, or in the network of another one.
+/// Returns the container with those `inspected` ports added that may be private ports. Docker's
+/// listing omits all ports of a container on an internal network or in another container's network.
 pub(in crate::docker) fn with_unlisted(
     container: &Container,
     inspected: &[PublishedPort],
@@ -119,9 +120,9 @@ pub(in crate::docker) fn may_have_private_ports(container: &Container) -> bool {
 
 /// The labelled ports that are published only for the other address family, and for which no `-p` option is sure to help.
 ///
-/// Docker ignores the option for a family in which the container has no address, except for IPv6 with its userland proxy.
-/// Since Docker 27, it also ignores it where the network's gateway mode is `routed`. Listings show that as a port with an
-/// address and without a number on the host.
+/// Docker ignores `-p` for an IP family in which the container has no address, except for IPv6 with
+/// the userland proxy. Since Docker 27, it also ignores `-p` if the network's gateway mode is
+/// `routed`. Listings then show the port with an address but no host port.
 pub(in crate::docker) fn unpublishable_ports(
     container: &Container,
     advertise_ip: IpAddr,
@@ -176,7 +177,7 @@ impl Ports {
         }
     }
 
-    /// Adds a way through a tunnel to each ServicePort that only this host can reach.
+    /// Adds a tunnel port for each ServicePort that is only published on a loopback address.
     pub(super) fn add_tunnels_to_loopback(&mut self) {
         let is_loopback =
             |port: &Port| Service::address_of(port).is_some_and(|ip| ip.is_loopback());
@@ -233,7 +234,7 @@ impl Ports {
         }
     }
 
-    /// The ports that the image exposes and those that labels name, at the container's own address.
+    /// Adds the exposed and the labelled ports, at the container's own address.
     fn add_own(&mut self, container: &Container, ip: &str) {
         let exposed = container.ports().iter().filter_map(|listed| {
             let protocol = Protocol::parse(listed.kind())?;
@@ -270,7 +271,8 @@ impl Ports {
         }
     }
 
-    /// Engines list ports in any order, which must not change the bindings.
+    /// Sorts, deduplicates and caps the bindings, so that they do not depend on Docker's listing
+    /// order.
     fn sorted(mut self) -> Self {
         self.bindings.sort_unstable();
         self.bindings.dedup();
@@ -278,7 +280,7 @@ impl Ports {
         self
     }
 
-    /// Engines may list one publication several times.
+    /// Adds a port unless it is a duplicate: Docker may list a published port several times.
     fn announce(&mut self, port: Port) {
         if !self.announced.contains(&port) {
             self.announced.push(port);
@@ -286,8 +288,8 @@ impl Ports {
     }
 }
 
-/// The address at which a published port is announced; `None` if the advertise address is not one of
-/// its binding.
+/// Returns the address to announce for a published port; `None` for a wildcard binding that does
+/// not cover the advertise address.
 fn announced_ip(listed: &PublishedPort, advertise_ip: IpAddr) -> Option<String> {
     match HostAddress::parse(listed.ip()) {
         None | Some(HostAddress::One(_)) => Some(without_brackets(listed.ip()).to_owned()),
@@ -307,8 +309,8 @@ fn is_announced(container: &Container, port: &PublishedPort, advertise_ip: IpAdd
     })
 }
 
-/// The container's addresses to which the engine forwards connections of a binding: those of the
-/// same family, or of the other where it has none.
+/// Returns the container IPs that Docker forwards a binding to: those of the binding's IP family,
+/// or of the other family if there are none.
 fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr) -> Vec<IpAddr> {
     let is_ipv6 = match host {
         HostAddress::All => advertise_ip.is_ipv6(),
@@ -324,7 +326,8 @@ fn container_ips(container: &Container, host: HostAddress, advertise_ip: IpAddr)
     ips
 }
 
-/// The container's own address in a network: in the host's network, the advertise address.
+/// Returns the container's address in `network`. With host networking, that is the advertise
+/// address.
 fn own_address(container: &Container, network: &str, advertise_ip: IpAddr) -> Option<String> {
     let mut networks = container.networks();
     let (_, address) = networks.find(|(name, _)| *name == network)?;

@@ -1,4 +1,4 @@
-//! Mistakes in `ServicePort_` labels, and their corrections. Pure.
+//! Diagnoses invalid `ServicePort_` labels and suggests fixes. Pure.
 
 use std::net::IpAddr;
 
@@ -15,10 +15,11 @@ use crate::{Edit, Remark};
 
 /// Maximum number of container ports in a remedy.
 const PORTS_MAX: usize = 4;
-/// First of the 10,000 ServicePorts that corrections choose from; below those that engines publish at random.
+/// Start of the range of 10,000 ports from which suggested ServicePorts are taken. It lies below
+/// the range in which Docker publishes random ports.
 const SPARE_PORTS: u16 = 20_000;
 
-/// The mistakes in the `ServicePort_` labels of a container, at most one for each.
+/// Returns at most one diagnostic for each `ServicePort_` label of the container.
 pub(super) fn port_labels(
     container: &Container,
     context: MappingContext<'_>,
@@ -73,10 +74,11 @@ pub(super) fn spare_port(service: &str, port: u16) -> u16 {
     SPARE_PORTS + service.bytes().fold(port, mix) % 10_000
 }
 
-/// Remark for the label of container port `port`, which is not published; `None` if that is a private port.
+/// Diagnoses the label of an unpublished container port; `None` if it is a valid private port.
 ///
-/// The label of a port that is not exposed is a mistake if it fits another port. It then claims no ServicePort, which may
-/// be that of a working service. `--expose` overrules this.
+/// A label for a port that is not exposed counts as an error if it appears to be meant for another
+/// port. It then claims no ServicePort, as that could belong to a working service. `--expose`
+/// overrides this.
 pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Option<Remark> {
     let label = label_of(port);
     let remark = |state: &str, hint: &str| {
@@ -124,8 +126,8 @@ pub(super) fn unpublished(container: &Container, port: u16, value: &str) -> Opti
     }
 }
 
-/// Remark for a port that is published only for the other address family. It is left out: at the advertise address its
-/// number may belong to another container.
+/// Builds the diagnostic for a port that is only published for the other IP family. Such a port is
+/// not announced: on the advertise address, its number may belong to another container.
 pub(super) fn other_family(
     container: &Container,
     listed: &PublishedPort,
@@ -156,7 +158,7 @@ pub(super) fn other_family(
     }
 }
 
-/// The end of the option `-p` for a port.
+/// Returns the protocol suffix of the port's `-p` option.
 fn suffix(listed: &PublishedPort) -> &'static str {
     if listed.kind() == "udp" { "/udp" } else { "" }
 }

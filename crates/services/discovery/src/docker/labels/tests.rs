@@ -383,7 +383,7 @@ fn host_network_announces_labelled_ports() {
         10.20.0.11:8080/tcp <- 10100
     "#]]
     .assert_eq(&describe(&attached));
-    // Without the label nothing is announced, and the owner gets a complaint.
+    // Without the label, nothing is announced and there is a warning.
     let labels = json!({"ServicePort_8080": "10100"});
     let attached = in_networks(container(labels, &[]), &[("host", "")]);
     expect![[r#"

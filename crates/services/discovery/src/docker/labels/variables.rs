@@ -1,7 +1,8 @@
-//! Variables of a container that were meant as labels: `-e` in place of `-l`, or those of Registrator. Pure.
+//! Detects environment variables that were meant as labels: `-e` used instead of `-l`, or
+//! Registrator's variables. Pure.
 //!
-//! Many images have a `SERVICE_NAME` or `ServiceName` for their own use, so a name alone is no mistake. Other variables may be
-//! secrets: [`select`] picks the few that are kept.
+//! Many images use `SERVICE_NAME` or `ServiceName` themselves, so a name alone is not reported.
+//! Other variables may be secrets, so [`select`] keeps only the few that are needed.
 
 use docker::Container;
 
@@ -20,11 +21,11 @@ const REGISTRATOR_CHECK: &str = "SERVICE_CHECK_";
 /// Maximum number of variables that are kept of one container.
 const VARIABLES_MAX: usize = 32;
 
-/// Names and values.
+/// Environment variables as `(name, value)` pairs.
 pub(in crate::docker) type Variables = Vec<(String, String)>;
 
-/// Selects the variables that resemble labels from the `NAME=value` of a container. Of Registrator's, only names keep
-/// their value.
+/// Selects the variables that resemble labels from a container's `NAME=value` list. The values of
+/// Registrator's variables are dropped, except for service names.
 pub(in crate::docker) fn select(environment: &[String]) -> Variables {
     let variables = environment.iter().filter_map(|variable| {
         let (name, value) = variable.split_once('=')?;
@@ -48,7 +49,8 @@ fn registrator_port(name: &str) -> Option<u16> {
     container_port(name.strip_prefix(REGISTRATOR)?.strip_suffix("_NAME")?)
 }
 
-/// The remark for a container with these variables, with the labels that they stand for.
+/// Returns a diagnostic if these variables were meant as labels. The fix sets the equivalent
+/// labels.
 pub(in crate::docker) fn mistake(
     container: &Container,
     variables: &Variables,

@@ -1,4 +1,4 @@
-//! Lines for inspections in the form of Docker 20.10.
+//! Tests of the recreate command, with inspections as Docker 20.10 returns them.
 
 use expect_test::expect;
 use serde_json::json;
@@ -12,7 +12,8 @@ fn image() -> Value {
     }})
 }
 
-/// The line for a container of [`image`] with these settings, by their JSON pointer.
+/// Builds the recreate command for a container of [`image`] with these settings, keyed by JSON
+/// pointer.
 fn line(settings: &[(&str, Value)], labels: &[(&str, Option<&str>)]) -> Result<String, String> {
     let mut old = json!({"Id": "a1b2c3d4e5f6a7b8", "Name": "/shop", "Image": "sha256:77",
         "Config": image()["Config"], "Mounts": [],

@@ -1,5 +1,6 @@
-//! Fake Docker engine on a Unix socket, and the source that follows it. The engine answers from a list of
-//! containers that the test changes; the test writes the events byte by byte.
+//! A fake Docker daemon on a Unix socket, and the discovery source that watches it. The daemon
+//! responds from a list of containers that the test changes; the test writes the events byte by
+//! byte.
 
 use std::{ops::Deref, path::PathBuf, sync::Arc};
 
@@ -30,7 +31,7 @@ pub(super) struct EngineState {
     /// Request lines, in order.
     pub(super) requests: Mutex<Vec<String>>,
     streams_tx: mpsc::Sender<UnixStream>,
-    /// The numbers of answered requests: for the settings, and others.
+    /// The numbers of requests served: for the settings, and all others.
     answers_tx: watch::Sender<(usize, usize)>,
 }
 
@@ -74,14 +75,14 @@ impl FakeEngine {
         EngineEndpoint::Unix(self.socket())
     }
 
-    /// Stops listening, like an engine that ends.
+    /// Stops listening, like a daemon that exits.
     async fn stop(&mut self) {
         self.task.abort();
         let _ = (&mut self.task).await;
         std::fs::remove_file(self.socket()).unwrap();
     }
 
-    /// Opens the socket, like an engine that starts and does not answer yet.
+    /// Opens the socket, like a daemon that is starting and does not respond yet.
     pub(super) fn open_socket(&self) -> UnixListener {
         UnixListener::bind(self.socket()).unwrap()
     }
@@ -90,7 +91,7 @@ impl FakeEngine {
         self.serve_at(self.open_socket());
     }
 
-    /// Answers requests, also those that the socket has accepted before.
+    /// Serves requests, including those that the socket accepted earlier.
     pub(super) fn serve_at(&mut self, listener: UnixListener) {
         self.task = tokio::spawn(serve(listener, self.state.clone()));
     }
@@ -135,7 +136,7 @@ async fn serve(listener: UnixListener, state: Arc<EngineState>) {
     }
 }
 
-/// Answers one request. Event connections get their head and are passed to the test.
+/// Serves one request. Event streams get their response headers and are then handed to the test.
 async fn respond(mut stream: UnixStream, state: &EngineState) {
     let mut request = Vec::new();
     while !request.ends_with(b"\r\n\r\n") {
@@ -173,7 +174,7 @@ async fn respond(mut stream: UnixStream, state: &EngineState) {
     let _ = stream.write_all(response.as_bytes()).await;
 }
 
-/// The document at a path of the API. Each network is named after its driver.
+/// Returns the response body for an API path. Each network is named after its driver.
 fn document(path: &str, containers: &[Value], live_restore: bool) -> Option<Value> {
     let has_id = |container: &&Value| path.contains(container["Id"].as_str().unwrap());
     let mut named = containers.iter().filter(has_id);
@@ -211,7 +212,7 @@ pub(super) fn event_at(action: &str, id: &str, nanos: i64) -> String {
     event_line("container", action, id, attributes, nanos)
 }
 
-/// The event for a container that ends with an error.
+/// The event for a container that exits with an error.
 pub(super) fn failure(exit_code: i64, id: &str) -> String {
     let attributes = json!({"exitCode": exit_code.to_string(), "name": "web_1"});
     event_line("container", "die", id, attributes, 1_000)
@@ -260,7 +261,7 @@ impl Session {
         Self::with_engine(FakeEngine::start(containers.into()), change).await
     }
 
-    /// The same with an engine that the test has prepared.
+    /// Like [`Self::configured`], with a fake daemon that the test has prepared.
     pub(super) async fn with_engine(
         mut engine: FakeEngine,
         change: impl FnOnce(&mut DockerConfig),
@@ -312,7 +313,7 @@ impl Session {
         assert_eq!(self.source.next().await, event.as_ref());
     }
 
-    /// Ends the engine's process.
+    /// Stops the fake daemon.
     pub(super) async fn stop_engine(&mut self) {
         self.engine.stop().await;
         self.stream.shutdown().await.unwrap();

@@ -28,7 +28,7 @@ fn remarks(source: &Source) -> String {
     source.status()["remarks"].to_string()
 }
 
-/// Waits for a remark. No listing until then may contain an instance.
+/// Waits for a diagnostic. No listing until then may contain an instance.
 async fn await_remark(session: &mut Session, remark: &str) {
     while !remarks(&session.source).contains(remark) {
         assert_eq!(session.listing().await, [""; 0]);
@@ -60,7 +60,7 @@ async fn shared_network_announces_the_ports_of_its_owner() {
     session.send(&[&network_event("connect", B)]).await;
     assert_eq!(session.listing().await, ["listed aaaaaaaaaaaa web [9222]"]);
 
-    // The owner ends, and has a new network after its restart.
+    // The owner exits, and has a new network after its restart.
     session.send(&[&kill(15, B)]).await;
     while !session.listing().await.is_empty() {}
     assert!(remarks(&session.source).contains("uses the network of vpn_1, which is stopping"));

@@ -1,4 +1,4 @@
-//! Engines that end, hang, refuse or break off.
+//! Tests with a Docker daemon that exits, hangs, refuses requests or drops connections.
 
 use docker::DockerClient;
 use serde_json::Value;
@@ -11,7 +11,7 @@ use tokio::{
 use super::*;
 
 const HOLD: Duration = Duration::from_secs(20);
-/// Longer than the timeout of a request and the pause after it.
+/// Longer than a request's timeout plus the backoff after it.
 const LONG: Duration = Duration::from_secs(20);
 
 #[tokio::test]
@@ -119,7 +119,7 @@ async fn starting_engine_withdraws_instances_until_it_lists_them() {
     assert!(opened.elapsed() < Duration::from_millis(500));
     session.source.silence(LONG).await;
 
-    // It ends before it answers, so its containers may have gone on.
+    // The new daemon exits before it responds, so its containers may still be running.
     drop(socket);
     session.expect("apply aaaaaaaaaaaa web [32768]").await;
     std::fs::remove_file(session.engine.socket()).unwrap();
@@ -166,7 +166,7 @@ async fn stopping_containers_end_with_the_engine() {
 #[tokio::test(start_paused = true)]
 async fn idle_engine_is_pinged() {
     let mut session = Session::of_web().await;
-    // The engine still accepts connections, and never answers again.
+    // The daemon still accepts connections, but never responds again.
     session.engine.task.abort();
     let frozen = session.engine.directory.path().join("frozen.sock");
     let listener = UnixListener::bind(&frozen).unwrap();
@@ -218,7 +218,7 @@ async fn stalled_listing_times_out() {
     server.abort();
 }
 
-/// A file descriptor leads to a deleted file as a mount does.
+/// Like a bind mount, a file descriptor keeps a deleted file reachable.
 #[cfg(target_os = "linux")]
 #[tokio::test(start_paused = true)]
 async fn hold_does_not_expire_behind_a_stale_mount() {

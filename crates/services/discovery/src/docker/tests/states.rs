@@ -11,7 +11,7 @@ async fn stop_signal_marks_the_instance_as_leaving() {
     session.send(&[&kill(15, A)]).await;
     let leaving = "aaaaaaaaaaaa web [32768] leaving";
     session.expect(format!("apply {leaving}")).await;
-    // It is still listed, and a requested listing does not end that.
+    // The container is still listed as running, but a new listing does not clear its leaving state.
     assert_eq!(session.relist().await, [format!("listed {leaving}")]);
     let remark = session.source.status()["remarks"][0].clone();
     assert_eq!(remark["subject"], "web_1 (aaaaaaaaaaaa)");
@@ -30,10 +30,10 @@ async fn killed_container_is_withdrawn_before_its_end() {
     session.send(&[&kill(9, A)]).await;
     session.expect(WEB_LEAVING).await;
     session.expect("delete aaaaaaaaaaaa").await;
-    // A large program takes seconds to end, and is listed meanwhile.
+    // A large process takes seconds to exit, and stays listed meanwhile.
     session.source.silence(Duration::from_secs(5)).await;
     assert_eq!(session.relist().await, [""; 0]);
-    // Its end is no crash, and it can start again.
+    // The exit is not a crash, and the container can start again.
     session.send(&[&failure(137, A), &event("start", A)]).await;
     session.expect("apply aaaaaaaaaaaa web [32768]").await;
 }
@@ -73,11 +73,11 @@ async fn container_that_survives_its_grace_period_returns() {
 #[tokio::test(start_paused = true)]
 async fn stale_listing_does_not_revive_an_ended_container() {
     let mut session = Session::of_web().await;
-    // The engine still lists it after reporting its end.
+    // Docker still lists the container after reporting its exit.
     session.send(&[&event("die", A), "?\n"]).await;
     session.expect("delete aaaaaaaaaaaa").await;
     assert_eq!(session.listing().await, [""; 0]);
-    // If it is still listed after a while, it runs.
+    // If the container is still listed after a while, it counts as running.
     assert_eq!(session.listing().await, ["listed aaaaaaaaaaaa web [32768]"]);
 }
 
@@ -157,7 +157,7 @@ async fn podman_health_is_read_by_inspection() {
         "listed bbbbbbbbbbbb db [32768] Some(true) fine again",
     ];
     assert_eq!(session.relist().await, listed);
-    // Without a usable answer of the engine, the last known health stays.
+    // Without a usable response from Docker, the last known health stays.
     session.engine.containers.lock().await[1]["Inspected"] = json!([]);
     assert_eq!(session.relist().await, listed);
 }
@@ -202,14 +202,15 @@ async fn crash_is_announced_until_start_or_removal() {
         ("start", restarted, "apply aaaaaaaaaaaa web [32768]"),
         ("destroy", vec![], "delete aaaaaaaaaaaa"),
     ] {
-        // The container is still listed as running, and then as stopped. Docker disconnects it after its end.
+        // The container is listed as running at first, and then as stopped. Docker disconnects it
+        // after it exits.
         let left = network_event("disconnect", A);
         session.send(&[&failure(1, A), &left, "?\n"]).await;
         session.expect(format!("apply {crashed}")).await;
         assert_eq!(session.listing().await, [format!("listed {crashed}")]);
         session.engine.set(0, exited(A, "web", 1, json!({}))).await;
         assert_eq!(session.relist().await, [format!("listed {crashed}")]);
-        // A second look at the container may come before the event.
+        // A delayed refresh of the container may come before the event.
         *session.engine.containers.lock().await = remaining;
         session.send(&[&event(end, A)]).await;
         session.expect(expected).await;
@@ -239,7 +240,7 @@ async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour
             session.expect("delete aaaaaaaaaaaa").await;
         } else {
             tokio::time::advance(Duration::from_secs(3600)).await;
-            // One listing may have begun before.
+            // The first listing may have begun earlier, so only check the second.
             let (first, second) = (session.listing().await, session.listing().await);
             assert_eq!(second, [""; 0], "after {first:?}");
         }
@@ -249,7 +250,7 @@ async fn crash_outlasts_removal_by_the_engine_until_a_replacement_or_for_an_hour
 #[tokio::test]
 async fn crash_is_announced_although_the_container_is_missed_before_its_event() {
     let mut session = Session::of_web().await;
-    // A busy agent handles an earlier event of the container when that has already ended.
+    // A busy agent handles an earlier event when the container has already exited.
     session.engine.containers.lock().await.clear();
     let left = network_event("disconnect", A);
     session.send(&[&left, &failure(1, A)]).await;

@@ -1,5 +1,5 @@
-//! Addresses and control groups of all running containers, for [`Containers`]. They follow from the listings and events that
-//! the watcher reads in any case.
+//! Records the IP addresses and cgroups of all running containers in [`Containers`], using the
+//! listings and events that the watcher reads anyway.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,9 +23,9 @@ use crate::containers::{Containers, Origin, Running};
 /// Maximum length of a caller's name, in bytes. The labels of hidden containers are not validated.
 const NAME_BYTES_MAX: usize = 255;
 
-/// The containers for which the engine was asked.
+/// Which containers a listing covers.
 pub(super) enum ListingScope {
-    /// All, so those that are not listed have ended.
+    /// A full listing: containers that are missing from it have exited.
     AllContainers,
     OneContainer,
 }
@@ -38,7 +38,8 @@ impl DockerWatcher {
             SystemTime::UNIX_EPOCH + Duration::from_nanos(nanos)
         });
         match &event.action {
-            // The event of the start may be later than the container's first call.
+            // Use the network event's time: the start event may come after the container's first
+            // request.
             EventAction::Network(id) => {
                 self.tracked.entry(id).connected_at.get_or_insert(time);
             }
@@ -54,7 +55,7 @@ impl DockerWatcher {
         self.config.sources_tx.borrow().containers.is_running(id)
     }
 
-    /// Records the `listed` containers.
+    /// Records the addresses and cgroups of the `listed` containers.
     pub(super) async fn note_callers(&mut self, listed: &[Container], scope: ListingScope) {
         let running: Vec<&Container> = listed
             .iter()
@@ -84,7 +85,8 @@ impl DockerWatcher {
             && event_override != Some(EventOverride::Ended)
     }
 
-    /// A container in the network of another one has that one's address, and so its name as well.
+    /// Describes a container as a caller. One that shares another container's network has that
+    /// container's IP, and is therefore given its name too.
     fn caller(&self, container: &Container, listed: &[Container], groups: Vec<u64>) -> Running {
         let owner = match resolve_network(container, listed) {
             ContainerNetwork::Shared(owners) => owners.last().copied().unwrap_or(container),

@@ -1,4 +1,5 @@
-//! Asks the engine about spread projects: the choices of `sidecar compose`, and the aliases of one-off containers.
+//! Queries Docker about multi-host projects: the placements stored by `sidecar compose`, and the
+//! aliases of one-off containers.
 
 use std::time::Duration;
 
@@ -15,20 +16,22 @@ use super::{
     tracked::EventOverride,
 };
 
-/// Time for which the volumes may delay the watcher. The engine asks each volume plugin for its list.
+/// Timeout for listing volumes, which blocks the watcher. Docker queries every volume plugin for
+/// this.
 const READ_WITHIN: Duration = Duration::from_secs(2);
 
-/// State of the watcher's copy of the choices.
+/// State of the watcher's cached placements.
 #[derive(Debug)]
 pub(super) enum ChoicesState {
     Due,
     Read,
-    /// The earlier copy stays until the next listing.
+    /// Reading failed. The previous placements are kept until the next listing.
     Failed(String),
 }
 
 impl DockerWatcher {
-    /// Notes the present state of a container. It need not be an instance: stand-ins are hidden.
+    /// Records the current state of a Compose container, even if it is not an instance, such as a
+    /// stand-in.
     pub(super) async fn note_compose_container(&mut self, container: &Container) {
         let state = self.tracked.event_override(&container.id, Instant::now());
         if compose::name_in_compose(container).is_none() || state == Some(EventOverride::Ended) {
@@ -39,8 +42,9 @@ impl DockerWatcher {
         self.publish_projects();
     }
 
-    /// Returns a container of `docker compose run --use-aliases` as an instance. On one host it would get the calls to its
-    /// service, which in a spread project go to a stand-in.
+    /// If the container comes from `docker compose run --use-aliases`, returns it relabelled as an
+    /// instance. With plain Compose it would receive its service's traffic, which in a multi-host
+    /// project goes to a stand-in.
     pub(super) async fn as_called_one_off(&mut self, container: &Container) -> Option<Container> {
         if !compose::is_one_off(container) || !project::has_named_ports(container) {
             return None;
@@ -55,7 +59,7 @@ impl DockerWatcher {
         (*known == Some(true)).then(|| compose::called_by_name(container))
     }
 
-    /// Reads the choices if they are due, and Compose runs a container.
+    /// Reads the placements if they are due and any Compose container is running.
     pub(super) async fn read_choices(&mut self) {
         if !matches!(self.choices, ChoicesState::Due) || !self.spread.has_containers() {
             return;

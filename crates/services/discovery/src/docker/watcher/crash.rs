@@ -1,11 +1,12 @@
 //! Containers that have crashed: announced with their last known ports until they start again or are removed.
 //!
-//! A container has crashed if it ended with an error and without a stop signal. Signals are known from Docker's
-//! events. With Podman, and of a container that ended unobserved, only the exit code is known, so one that stands for a
-//! signal counts as a stop.
+//! A container has crashed if it exited with an error without having received a stop signal.
+//! Docker's events report signals. With Podman, or if the exit was not observed, only the exit code
+//! is known, and a code that indicates a signal counts as a stop.
 //!
-//! The engine removes a container with `--rm` at once, which would end the outage of its service unseen. So its crash stays until
-//! it is replaced. No command could end it earlier, hence the time limit.
+//! Docker removes a `--rm` container immediately, which would hide the outage of its service. Its
+//! crash therefore stays announced until it is replaced, or until a time limit, since no command
+//! can clear it.
 
 use std::time::Duration;
 
@@ -27,8 +28,8 @@ const KEPT_FOR: Duration = Duration::from_secs(3600);
 const KEPT_MAX: usize = 256;
 
 impl DockerWatcher {
-    /// The crash of a container that has just ended with this exit code; `None` if it was stopped, or is not announced
-    /// as a service.
+    /// Describes the crash of a container that has just exited with this code; `None` if it was
+    /// stopped, or is not announced as a service.
     pub(super) fn crash(
         &self,
         id: &str,
@@ -37,11 +38,12 @@ impl DockerWatcher {
         at: Option<i64>,
     ) -> Option<Crash> {
         let short = short_id(id);
-        // Some engines report the stop before the end.
+        // Some engines send the stop event before the exit event.
         if self.is_stopping(id) || self.is_stopped(id) {
             return None;
         }
-        // A command of `docker compose run` may fail, also while it counts as an instance.
+        // A failed `docker compose run` command is not a crash, even while it counts as an
+        // instance.
         let tracked = self.tracked.get(id);
         if tracked.is_some_and(|tracked| tracked.has_service_alias == Some(true)) {
             return None;
@@ -57,12 +59,14 @@ impl DockerWatcher {
         })
     }
 
-    /// Whether a container that has just ended with this exit code was stopped by a signal that no event has reported.
+    /// Whether a container that has just exited with this code was stopped by a signal that no
+    /// event reported.
     pub(super) async fn is_unreported_stop(&mut self, id: &str, exit_code: i64) -> bool {
         if self.client.reports_signals() || !SIGNAL_CODES.contains(&exit_code) {
             return false;
         }
-        // An inspection delays the end of its routes, and only this code needs one.
+        // Inspecting delays the removal of the container's routes, so only do it for SIGKILL, which
+        // may be an OOM kill.
         if exit_code != KILLED {
             return true;
         }
@@ -72,7 +76,8 @@ impl DockerWatcher {
         !is_out_of_memory
     }
 
-    /// Notes that a process of a container was killed for lack of memory. The event may follow that of the container's end.
+    /// Records that a process of the container was OOM-killed. This event may arrive after the exit
+    /// event.
     pub(super) async fn note_out_of_memory(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).is_out_of_memory = true;
         let announced = self.announced.get_mut(short_id(id));
@@ -100,8 +105,8 @@ impl DockerWatcher {
         announced.filter(|instance| instance.crash.is_some())
     }
 
-    /// Keeps the crash of a container that has just ended, if the engine removes it by itself. One without a port for clients is
-    /// most likely a command that has failed.
+    /// Keeps the crash of a `--rm` container announced after Docker removes it. Containers that
+    /// offer no port are skipped, as they are most likely failed one-off commands.
     pub(super) async fn keep_if_self_removing(&mut self, id: &str) -> Result<(), SessionEnd> {
         let crashed = self.known_crash(short_id(id));
         if !crashed.is_some_and(|crashed| crashed.service.port_list().iter().any(Port::is_offered))
@@ -110,7 +115,7 @@ impl DockerWatcher {
         }
         let removes_itself = match self.client.inspect(id).await {
             Ok(container) => container.removes_itself,
-            // Only the engine is that fast, unless the event is an old one.
+            // Only auto-removal deletes a container this fast, unless the event is a replayed one.
             Err(error) => matches!(error, EngineError::NotFound { .. }) && !self.is_replay(),
         };
         let Some(instance) = self
@@ -133,7 +138,8 @@ impl DockerWatcher {
         self.announced.get(id).and_then(kept_until).is_some()
     }
 
-    /// The crashes of removed containers that stay beside the instances of a listing.
+    /// Returns the crashes of removed containers that remain announced in addition to the `listed`
+    /// instances.
     pub(super) fn kept_crashes(&self, listed: &[Instance]) -> Vec<Instance> {
         let all = self.announced.values();
         let kept = all.filter(|instance| is_outdated(instance, listed.iter()) == Some(false));
@@ -166,14 +172,15 @@ impl DockerWatcher {
             .is_some_and(|tracked| tracked.is_stopped)
     }
 
-    /// Whether the owner has given a container a name or a service port, and does not hide it.
+    /// Whether the container has a service name or a service port, and is not hidden.
     pub(super) fn is_service(&self, container: &Container) -> bool {
         let is_named = self.config.naming.name(container) != container.image();
         (is_named || container.has_port_labels()) && !labels::is_hidden(container)
     }
 
-    /// The engine gives a container that it cannot start, as at a port in use, an exit code that no event or listing has. One
-    /// with data is left out: its record would make this host the home of data that it never had.
+    /// Returns the exit code of a project container that Docker could not start, e.g. because a
+    /// port is in use. Only an inspection shows this code. Stateful containers are skipped: their
+    /// record would make this host the home of data that it never had.
     async fn code_of_failed_start(&self, container: &Container) -> Option<i64> {
         if !container.is_unstarted() {
             return None;
@@ -195,7 +202,7 @@ impl DockerWatcher {
         if let Some(crashed) = self.known_crash(id) {
             let mut instance = crashed.clone();
             if let Some(crash) = &mut instance.crash {
-                // It may have another name now.
+                // The container may have been renamed.
                 container.display_name().clone_into(&mut crash.container);
             }
             return Some(instance);
@@ -230,7 +237,7 @@ impl DockerWatcher {
     }
 }
 
-/// Turns an instance into one that has crashed, which receives no events.
+/// Marks an instance as crashed, and removes its event listener.
 pub(super) fn set_crash(instance: &mut Instance, crash: Crash) {
     instance.crash = Some(crash);
     instance.is_leaving = false;
@@ -251,7 +258,7 @@ fn is_outdated<'a>(
     Some(kept_until(instance)? <= Instant::now() || others.any(replaces))
 }
 
-/// `at` in nanoseconds since the epoch; now if it is unknown.
+/// Converts Unix nanoseconds to a timestamp, defaulting to now.
 fn timestamp(at: Option<i64>) -> Timestamp {
     at.map_or_else(
         || std::time::SystemTime::now().into(),

@@ -17,8 +17,8 @@ use super::{
 use crate::{Edit, EngineHealth, Guidance, Instance, Remark, wall_clock};
 
 impl DockerWatcher {
-    /// The instance for a container. Reports problems with it. If the container uses the network of another one,
-    /// `listed` must have all containers.
+    /// Converts a container to an instance, and reports its problems. If the container shares
+    /// another one's network, `listed` must hold all containers.
     pub(super) async fn map_container(
         &mut self,
         container: &Container,
@@ -54,8 +54,9 @@ impl DockerWatcher {
             .await
     }
 
-    /// Corrects the ports that the listing omits or misstates, since `labels` reads only the container. `owner` is the one
-    /// whose network it uses. Also returns the ports that no option publishes for this host's address.
+    /// Corrects the ports that the listing omits or misstates, since `labels` only sees the
+    /// container. `owner` is the container whose network it shares. Also returns the ports that no
+    /// `-p` option can publish on this host's address.
     fn with_actual_ports<'a>(
         &self,
         container: &'a Container,
@@ -68,7 +69,7 @@ impl DockerWatcher {
         if self.client.binds_both_families() {
             container = Cow::Owned(container.bound_to_both_families());
         }
-        // Such a port is served like one that is not published.
+        // Treat ports that cannot be published on this host's address as unpublished.
         let unpublishable = labels::unpublishable_ports(&container, self.config.advertise_ip);
         if !unpublishable.is_empty() {
             container = Cow::Owned(container.unpublishing(&unpublishable));
@@ -76,7 +77,8 @@ impl DockerWatcher {
         (container, unpublishable)
     }
 
-    /// Maps a container that has not ended: finds its private ports, reads its labels, and reports its problems.
+    /// Maps a container that has not exited: finds its private ports, reads its labels, and reports
+    /// its problems.
     async fn map_running(
         &mut self,
         container: &Container,
@@ -121,7 +123,8 @@ impl DockerWatcher {
             .instance
             .as_ref()
             .and_then(|instance| instance.engine_health.as_ref());
-        // All problems share one correction, so that the owner recreates the container once.
+        // All problems share one correction, so that the user only has to recreate the container
+        // once.
         let correction = Correction::find(container, self.config.context(), health, required);
         let has_users = self.has_users(&container.id)
             || listed
@@ -133,15 +136,16 @@ impl DockerWatcher {
         let mut unreachable =
             private.and_then(|private| private.problem(container, &remedy, &command));
         let mut is_unreachable = unreachable.is_some();
-        // A container that has just ended is unreachable, too, and that is no mistake of its owner.
+        // A container that has just exited is unreachable too, but that is not a configuration
+        // error.
         if unreachable.is_some() && self.may_have_ended(&container.id).await {
             unreachable = None;
-            // Neither is a stop a failure of its check.
+            // Nor should stopping a container count as a failed health check.
             is_unreachable = !is_stopping;
         }
         faults.extend(unreachable);
         faults.extend(self.obstacles(container, unpublishable, is_paused));
-        // Report before the early return: the owner of a refused container needs the reason.
+        // Report before the early return: the user needs to know why a container was rejected.
         self.report.remark(id, &container.subject(), state, faults);
 
         let mut instance = mapped.instance?;
@@ -161,7 +165,8 @@ impl DockerWatcher {
         Some(instance)
     }
 
-    /// Returns the problems that keep clients from a container, and that the correction of its labels does not end.
+    /// Returns the problems that make a container unreachable and that changing its labels cannot
+    /// fix.
     fn obstacles(
         &self,
         container: &Container,
@@ -185,8 +190,9 @@ impl DockerWatcher {
         faults
     }
 
-    /// Adds the mistakes that only further requests to the engine show to `warnings`. Returns the notice about an isolated
-    /// network that needs no correction, and the edits that a correction of the container has to include.
+    /// Adds to `warnings` the configuration errors that take extra Docker requests to detect.
+    /// Returns the notice about an isolated network, if that needs no fix, and the edits that the
+    /// container's correction must include.
     async fn add_inspected_remarks(
         &mut self,
         container: &Container,
@@ -224,8 +230,8 @@ impl DockerWatcher {
         )
     }
 
-    /// Result and output of the engine's check of a container. Listings contain only the result, and Podman's not even
-    /// that; the rest is requested once for each result.
+    /// Returns the result and output of the container's Docker health check. Listings only hold the
+    /// result (with Podman, not even that), so the container is inspected once per result.
     async fn health_result(
         &mut self,
         id: &str,
@@ -274,7 +280,7 @@ impl DockerWatcher {
     }
 }
 
-/// Whether the engine's own check decides on the instance's health.
+/// Whether the instance's health follows Docker's own health check.
 pub(super) fn has_docker_check(instance: &Instance) -> bool {
     instance.check.kind.as_deref() == Some(labels::DOCKER_CHECK)
 }
@@ -283,8 +289,8 @@ pub(super) fn has_docker_check(instance: &Instance) -> bool {
 const PAUSED: &str =
     "it is paused and gets no new connections, unless its service has no other instance";
 
-/// Keeps the known order of ports. Engines list them in an order that may differ after each change of the container's
-/// state, which must not change the record.
+/// Keeps the previous port order if the ports are the same. Docker may reorder them after any state
+/// change, which must not change the record.
 fn keep_port_order(instance: &mut Instance, previous: &Instance) {
     if sorted_ports(instance) == sorted_ports(previous) {
         instance.service.ports.clone_from(&previous.service.ports);

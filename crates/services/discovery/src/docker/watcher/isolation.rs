@@ -1,13 +1,15 @@
 //! Containers that their own host cannot reach at their addresses.
 //!
-//! The kernel passes no packets between the interface of a host and the macvlan and ipvlan interfaces on top of it. Neither
-//! does a host reach the networks of rootless engines, or bridges without an address, and its firewall may drop the packets.
+//! The kernel passes no packets between a host's interface and the macvlan or ipvlan interfaces on
+//! top of it. A host also cannot reach the networks of rootless Docker or bridges without an
+//! address, and its firewall may drop the packets.
 //!
-//! Private ports are then reached from inside the container's network namespace (`way`), or else left out of the record.
-//! The way is tested again and again, as no event reports the change of a firewall. Public ports get a notice only: checks
-//! from the host fail, although other hosts reach the container.
+//! Private ports are then reached from inside the container's network namespace (`way`), or else
+//! left out of the record. Reachability is retested periodically, as no event reports a firewall
+//! change. Public ports only get a notice: health checks from this host fail, although other hosts
+//! can reach the container.
 //!
-//! The test runs every 3 s.
+//! The reachability test runs every 3 s.
 //!
 //! A container without a unique address, as with pasta or slirp4netns, is listed with a placeholder from 240.0.0.0/4.
 
@@ -40,27 +42,30 @@ use net::{
 };
 use sys::task::until;
 
-/// Drivers of networks that are isolated from their host, which are also the kinds of their interfaces.
+/// Network drivers that isolate containers from their host. The names are also the kernel's
+/// interface types.
 const DRIVERS: [&str; 2] = ["macvlan", "ipvlan"];
 /// The kind of check that always passes.
 const NO_CHECK: &str = "AlwaysSuccessful";
 
 /// Network of a swarm's routing mesh.
 const INGRESS: &str = "ingress";
-/// Network modes of Podman in which a program carries the packets of a container, which has no address of its own.
+/// Podman's user-mode networking modes, in which a container has no address of its own.
 const USER_MODES: [&str; 2] = ["pasta", "slirp4netns"];
 /// Maximum number of a container's addresses that are tested.
 const ADDRESSES_MAX: usize = 4;
-/// Timeout of the first test of a container, which delays events. A bridge answers within microseconds.
+/// Timeout of a container's first connection test, which blocks event handling. Over a bridge, the
+/// response takes microseconds.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(100);
-/// Timeout of later tests, which lets TCP repeat a lost packet, and their interval.
+/// Timeout of later tests, long enough for one TCP retransmission, and the interval between them.
 const TEST_TIMEOUT: Duration = Duration::from_millis(1500);
 const TEST_INTERVAL: Duration = Duration::from_secs(3);
-/// First address of 240.0.0.0/5, in the reserved block, for containers without a usable one.
+/// Start of 240.0.0.0/5, the reserved range that provides placeholder addresses for containers
+/// without a usable one.
 const PLACEHOLDERS: u32 = 0xf000_0000;
 const PLACEHOLDER_COUNT: u32 = 1 << 27;
 
-/// The repeated tests of the ways to private ports.
+/// The periodic reachability tests of private ports.
 #[derive(Debug, Default)]
 pub(super) struct WayTests {
     running: JoinSet<(WayTarget, ContainerWay)>,
@@ -68,27 +73,27 @@ pub(super) struct WayTests {
     next_round: Option<Instant>,
 }
 
-/// The way to a container with labels for ports that it does not publish.
+/// How this host reaches a container's private (unpublished) ports.
 #[derive(Debug, Clone)]
 pub(super) struct PrivatePorts {
-    /// Address in its record.
+    /// The address in the container's service record.
     pub(super) ip: IpAddr,
     pub(super) way: ContainerWay,
     pub(super) residence: Residence,
     pub(super) inspected: Inspected,
-    /// The observed ports, for which the way was tested too.
+    /// The ports on which the container was seen listening. The test covered these too.
     pub(super) observed: Vec<ContainerPort>,
     target: WayTarget,
     engine: EnginePlace,
 }
 
-/// Place of the engine's bridges.
+/// Where the Docker daemon's bridges are, relative to this host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum EnginePlace {
     Host,
     Rootless,
     Remote,
-    /// The engine has not answered.
+    /// The daemon did not respond.
     Unknown,
 }
 
@@ -111,7 +116,7 @@ impl WayTests {
 }
 
 impl PrivatePorts {
-    /// The facts that routes need.
+    /// Returns the part of this state that routing needs.
     pub(super) fn container(&self) -> PrivateContainer {
         PrivateContainer {
             ip: self.ip,
@@ -120,7 +125,8 @@ impl PrivatePorts {
         }
     }
 
-    /// Whether the engine has to be asked for the residence again: it has ended, or more of it can be known now.
+    /// Whether the address ownership must be fetched from Docker again, because it has ended or
+    /// more details are now available.
     fn is_residence_due(&self) -> bool {
         match self.residence {
             Residence::Unknown => !self.way.ip.is_unspecified(),
@@ -140,7 +146,7 @@ impl PrivatePorts {
         (is_elsewhere || is_task) && !self.way.is_bridged && container.network_owner().is_none()
     }
 
-    /// The `-p` options that correct its problem.
+    /// Returns the `-p` options that would make the unreachable ports reachable.
     pub(super) fn publications(&self, container: &Container) -> Vec<Edit> {
         let mut ports = labels::private_ports(container, &[]);
         ports.retain(|(port, _)| {
@@ -153,7 +159,8 @@ impl PrivatePorts {
         ports.into_iter().map(publish).collect()
     }
 
-    /// The problem of ports that cannot be reached. `remedy` and `command` are those of the container's correction.
+    /// Describes the unreachable ports as a problem, if there are any. `remedy` and `command` come
+    /// from the container's correction.
     pub(super) fn problem(
         &self,
         container: &Container,
@@ -175,7 +182,8 @@ impl PrivatePorts {
             ports.join(", ")
         );
         let problem = problems::warning(container, &fault);
-        // The command repeats the whole container, with its checks.
+        // The fix command is confidential: it repeats the container's whole configuration,
+        // including its health checks.
         let problem = problem.clone().confidential(&problem.what);
         if self.target.addresses.is_empty() && self.engine != EnginePlace::Remote {
             return Some(
@@ -184,7 +192,7 @@ impl PrivatePorts {
                     .fix("run it in a bridge network"),
             );
         }
-        // No privilege helps with a task that has no other network.
+        // Extra privileges do not help with a swarm task that is only on the ingress network.
         let is_behind_mesh = container.networks().map(|(name, _)| name).eq([INGRESS]);
         let obstacle = obstacle.filter(|_| self.engine != EnginePlace::Remote && !is_behind_mesh);
         let (cause, direct) = match self.engine {
@@ -226,8 +234,9 @@ impl PrivatePorts {
 }
 
 impl DockerWatcher {
-    /// Finds the way to the private ports of a container, and its residence. `None` if it publishes all labelled ports. A
-    /// container that is leaving keeps its way while it is there.
+    /// Determines how to reach a container's private ports, and its address ownership. `None` if it
+    /// is hidden or has no private ports. A container that is leaving keeps its previous result for
+    /// as long as it owns its address.
     pub(super) async fn find_private(
         &mut self,
         container: &Container,
@@ -250,8 +259,9 @@ impl DockerWatcher {
         Some(private)
     }
 
-    /// Address for the record of a container: its own, unless that may be one of another container, too. A placeholder
-    /// follows from the ID, so that the next agent chooses the same.
+    /// Chooses the address for a container's record: its own, unless another container may have the
+    /// same one. A placeholder is derived from the container ID, so that a restarted agent picks
+    /// the same.
     fn record_ip(&self, id: &str, way: &ContainerWay) -> IpAddr {
         let Some(entrance) = way.entrance.filter(|_| !way.is_bridged) else {
             return way.ip;
@@ -275,14 +285,16 @@ impl DockerWatcher {
             .unwrap_or(way.ip)
     }
 
-    /// Tests the way to a container, unless it is known and the container has not changed.
+    /// Tests how a container can be reached, unless that is known and the container has not
+    /// changed.
     async fn test_private(
         &mut self,
         container: &Container,
         previous: Option<PrivatePorts>,
     ) -> PrivatePorts {
         let mut addresses: Vec<_> = container.subnets().collect();
-        // A task's address in the routing mesh drops even the connections of the task itself.
+        // Try the ingress network last: a swarm task's address there drops even the task's own
+        // connections.
         addresses.sort_by_key(|(network, address)| (*network == INGRESS, address.addr().is_ipv6()));
         let ips: Vec<IpAddr> = addresses
             .iter()
@@ -313,7 +325,7 @@ impl DockerWatcher {
             && (inspected.process.is_none() || engine == EnginePlace::Unknown)
             && previous.target.process.is_some()
         {
-            // It has just ended, or the engine does not answer.
+            // The container has just exited, or Docker is not responding.
             return previous.clone();
         }
         let ports = labels::private_ports(
@@ -323,7 +335,7 @@ impl DockerWatcher {
         target.ports.extend(ports.into_iter().map(|(port, _)| port));
         target.ports.dedup();
         for (network, address) in addresses {
-            // A filter in front of the socket may hide the driver.
+            // An empty driver counts too, since a Docker socket proxy may hide it.
             if engine == EnginePlace::Host
                 && target.bridged.len() < ADDRESSES_MAX
                 && ["bridge", ""].contains(&&*self.network(network).await.driver)
@@ -380,7 +392,8 @@ impl DockerWatcher {
         USER_MODES.iter().any(|name| mode.starts_with(name))
     }
 
-    /// Starts a round of tests, or refreshes a container whose way has changed.
+    /// Starts a round of reachability tests, or handles a result by refreshing the container if its
+    /// reachability changed.
     pub(super) fn follow_ways(&mut self, step: IsolationStep) {
         let IsolationStep::Tested(tested) = step else {
             return self.start_round();
@@ -404,7 +417,8 @@ impl DockerWatcher {
             && (private.way != way || private.is_residence_due())
         {
             private.way = way;
-            // The delay lets the event arrive first if the container has ended.
+            // Refresh after a delay, so that the exit event arrives first if the container has
+            // exited.
             self.rechecks.schedule(&target.id, Instant::now());
         }
     }
@@ -434,10 +448,10 @@ impl DockerWatcher {
         announced.filter_map(|(id, tracked)| Some((id, tracked.private.as_ref()?)))
     }
 
-    /// The network with this name. Its driver is empty if the engine does not describe it.
+    /// Returns the network with this name, cached. Its driver is empty if the inspection fails.
     async fn network(&mut self, name: &str) -> &Network {
         if !self.networks.contains_key(name) {
-            // A filter in front of the socket may refuse the request.
+            // A Docker socket proxy may deny the request.
             let network = self.client.network(name).await.unwrap_or_else(|error| {
                 tracing::debug!(network = name, %error, "cannot inspect a network");
                 Network::default()
@@ -447,8 +461,9 @@ impl DockerWatcher {
         &self.networks[name]
     }
 
-    /// The notice for a container with public ports in a macvlan or ipvlan network, unless this host has an interface in it. It has a
-    /// correction if the check needs a connection. In a routed bridge, the notice is that of [`unrouted_ports`].
+    /// Returns a notice for a container with public ports on a macvlan or ipvlan network in which
+    /// this host has no interface. The notice includes a fix if the health check needs a
+    /// connection. For a routed bridge, returns [`unrouted_ports`] instead.
     pub(super) async fn isolation_notice(&mut self, container: &Container) -> Option<Remark> {
         let network = container.label(labels::NETWORK)?;
         let mut networks = container.networks();
@@ -475,7 +490,8 @@ impl DockerWatcher {
     }
 }
 
-/// The remark for labelled ports in a routed bridge that Docker's firewall closes to other hosts.
+/// Returns a diagnostic for labelled ports on a routed bridge that Docker's firewall blocks for
+/// other hosts.
 fn unrouted_ports(container: &Container, network: &str) -> Option<Remark> {
     let suffixes = container
         .labels()

@@ -1,5 +1,5 @@
-//! Problems of containers: mistakes in their labels with the command that corrects them, crashes, restart loops, and
-//! projects that share a service.
+//! Reports container problems: invalid labels (with a command that fixes them), crashes, restart
+//! loops, and projects that share a service.
 //!
 //! A restart loop raises one warning on its host, which clears once the container has run for 60 to 90 s.
 
@@ -24,14 +24,17 @@ use super::{
 };
 use crate::{Remark, describe_exit};
 
-/// Time for which a container has to run until its restart loop is over. Docker pauses this long at most.
+/// How long a container must run for its restart loop to count as over. This is Docker's maximum
+/// restart delay.
 const LOOP_OVER_AFTER: Duration = Duration::from_secs(60);
-/// Maximum number of mistakes in the problem of a container, and their maximum length in characters.
+/// Maximum number of errors listed in a container's problem, and the maximum length of each in
+/// characters.
 const MISTAKES_MAX: usize = 8;
 const MISTAKE_CHARS_MAX: usize = 400;
 
 impl DockerWatcher {
-    /// Remedy and command for the mistakes of a container. `has_users` is whether others use its network.
+    /// Returns the remedy and the command that fix a container's configuration. `has_users` is
+    /// whether other containers share its network.
     pub(super) async fn advice(
         &mut self,
         container: &Container,
@@ -63,7 +66,7 @@ impl DockerWatcher {
             self.client.document_with_image(&container.id),
         )
         .await;
-        // The next listing asks again.
+        // If the inspection failed or timed out, the next listing retries it.
         let Ok(Ok((old, image))) = described else {
             return (remedy, String::new());
         };
@@ -79,8 +82,8 @@ impl DockerWatcher {
         advice
     }
 
-    /// The remark for variables that were meant as labels. Only a container that lacks a name or a service port is
-    /// inspected, and only once.
+    /// Returns a diagnostic for environment variables that were meant as labels. Only containers
+    /// that lack a name or a service port are inspected, and only once.
     pub(super) async fn misplaced_variables(&mut self, container: &Container) -> Option<Remark> {
         let is_named = self.config.naming.name(container) != container.image();
         let has_ports = container.has_port_labels() || project::name(container).is_some();
@@ -97,7 +100,8 @@ impl DockerWatcher {
         variables::mistake(container, known.as_ref()?, &self.config.naming)
     }
 
-    /// Notes a restart by the engine. The end of a container does not tell that: the engine decides on it later.
+    /// On a start event, records whether Docker's restart policy caused it. The exit event cannot
+    /// show that, because Docker decides later.
     pub(super) async fn note_start(&mut self, id: &str) {
         let crash = self
             .known_crash(short_id(id))
@@ -124,7 +128,8 @@ impl DockerWatcher {
             .is_some_and(|tracked| tracked.restart.is_some())
     }
 
-    /// Whether the listed run of a container may be over, so that a failed connection says nothing about its network.
+    /// Whether the container may have exited since it was listed, in which case a failed connection
+    /// says nothing about its network.
     pub(super) async fn may_have_ended(&self, id: &str) -> bool {
         if self.is_restarting(id) {
             return true;
@@ -133,7 +138,7 @@ impl DockerWatcher {
             Ok(container) => container,
             Err(error) => return matches!(error, EngineError::NotFound { .. }),
         };
-        // The events of its first end and restart may still be queued.
+        // The events for the container's first exit and restart may still be queued.
         let lately = Timestamp::from(SystemTime::now()).minus(LOOP_OVER_AFTER);
         container.ended_at.is_some_and(|at| {
             container.process.is_none()
@@ -147,7 +152,7 @@ impl DockerWatcher {
         self.is_restarting(id) && self.client.list_one(id).await.is_ok_and(is_listed)
     }
 
-    /// Notes a container that the engine starts again after it has exited with this code.
+    /// Records that Docker is restarting a container that exited with this code.
     pub(super) async fn note_restart(&mut self, container: &Container, code: i64) {
         // Many workers exit after some time or some jobs, and rely on their restart policy.
         let is_intended = code == 0
@@ -229,11 +234,12 @@ pub(super) fn warning(container: &Container, fault: &str) -> Problem {
     Problem::warning("docker", format!("container {subject}: {fault}")).about(subject)
 }
 
-/// The one problem of a container with these mistakes, without a remedy.
+/// Combines a container's diagnostics into one problem, without a remedy; `None` if there are none.
 pub(super) fn mistakes(container: &Container, remarks: &[Remark]) -> Option<Problem> {
     let truncated = |remark: &Remark| remark.text.chars().take(MISTAKE_CHARS_MAX).collect();
     let texts: Vec<String> = remarks.iter().take(MISTAKES_MAX).map(truncated).collect();
-    // A remark may quote `HealthCheckArgs`, and the remedy repeats the whole container.
+    // The details are confidential: a diagnostic may quote `HealthCheckArgs`, and the remedy
+    // repeats the container's whole configuration.
     let headline = warning(container, "its settings are invalid").what;
     (!texts.is_empty()).then(|| warning(container, &texts.join("; ")).confidential(&headline))
 }

@@ -1,4 +1,5 @@
-//! The [`Residence`] of containers with private ports, by which the proxy tells them from later ones at their addresses.
+//! Determines the address ownership ([`Residence`]) of containers with private ports. The proxy
+//! uses it to tell a container from a later one that reuses its IP.
 
 use std::collections::BTreeMap;
 
@@ -17,10 +18,12 @@ use net::{interfaces::bridge_port, residence::has_ended};
 const OWNERS_MAX: usize = 8;
 
 impl DockerWatcher {
-    /// Finds the residence of the container with this full ID and first process, to which this host has just tried to connect.
+    /// Determines the address ownership of the container with this full ID and main PID, right
+    /// after this host has tried to connect to it.
     ///
-    /// The address is that of a listing, which may be seconds old, and so the port may be that of another container. The
-    /// inspection is up to date. It comes last: if the container has the address then, the port was its own.
+    /// The address comes from a listing that may be seconds old, so the bridge port behind it may
+    /// belong to another container. The inspection is current and is made last: if the container
+    /// still has the address then, the bridge port was its own.
     pub(super) async fn find_residence(
         &self,
         id: &str,
@@ -31,7 +34,7 @@ impl DockerWatcher {
         let process = process.filter(|process| is_process_of(*process, id));
         let owner = match self.inspect_network_owner(id).await {
             Ok(owner) => owner,
-            // A filter in front of the socket leaves only the listing.
+            // A Docker socket proxy denies inspections, so trust the listing.
             Err(EngineError::Status { status, .. }) if status == StatusCode::FORBIDDEN => {
                 return Residence::Known { port, process };
             }
@@ -69,7 +72,8 @@ impl DockerWatcher {
         });
     }
 
-    /// Withdraws the containers that the kernel shows to have ended, for an engine that does not report it.
+    /// Withdraws the containers that have exited according to the kernel, for when Docker cannot
+    /// report it.
     pub(super) async fn withdraw_ended(&mut self) -> Result<(), SessionEnd> {
         let ended = self
             .announced_private()

@@ -1,9 +1,10 @@
-//! Restart of an engine that has ended without its containers.
+//! Handles the restart of a Docker daemon that exited while its containers kept running.
 //!
-//! The containers go on, so their instances stay. A new process of Docker's engine opens its socket, ends these
-//! containers, starts them with new ports, and only then answers requests. From the first request that it accepts until
-//! its listing, the old ports may lead to other containers, so the instances are withdrawn. Docker with `live-restore`
-//! and Podman keep containers and ports.
+//! The instances stay announced while the daemon is down. A new daemon opens its socket, stops the
+//! containers, restarts them with new ports, and only then responds to requests. From the first
+//! request that it accepts until its first listing, the old ports may belong to other containers,
+//! so the instances are withdrawn. Podman, and Docker with `live-restore`, keep both containers and
+//! ports.
 
 use std::{collections::BTreeMap, mem, time::Duration};
 
@@ -16,25 +17,28 @@ use tokio::time::Instant;
 use super::{DockerWatcher, SessionEnd};
 use crate::{Instance, SourceEvent};
 
-/// Time without an answer after which a new engine counts as starting. A running engine answers a ping within
-/// milliseconds. A starting one needs about a second before it changes the first port (Docker 20.10).
+/// A new daemon that does not respond within this time counts as starting. A running daemon
+/// responds to a ping within milliseconds; a starting one takes about a second before it changes
+/// the first port (Docker 20.10).
 const STARTING_AFTER: Duration = Duration::from_millis(200);
 
-/// Progress of the restart of an engine that renews the ports of its containers.
+/// Progress of the restart of a daemon that reassigns its containers' ports.
 #[derive(Debug)]
 pub(super) enum Restart {
-    /// The engine has not ended.
+    /// The daemon has not exited.
     None,
-    /// It has ended; its containers go on.
+    /// The daemon has exited, but its containers are still running.
     Awaited,
-    /// A new process accepts requests and does not answer yet. These instances are withdrawn, by short ID.
+    /// A new daemon accepts connections but does not respond yet. Holds the withdrawn instances, by
+    /// short ID.
     Starting(BTreeMap<String, Instance>),
 }
 
 impl DockerWatcher {
-    /// Notes that a failure was the end of the engine. Announces withdrawn instances again if it was a starting one.
+    /// Records that the daemon has exited, if `error` shows that. If it exited while starting,
+    /// announces the withdrawn instances again.
     pub(super) async fn note_end(&mut self, error: &EngineError) -> Result<(), SessionEnd> {
-        // An engine that hangs, or answers with an error, has not ended.
+        // A daemon that hangs or returns an error has not exited.
         let has_ended = matches!(
             error,
             EngineError::Closed | EngineError::Connection(_) | EngineError::Connect(_)
@@ -42,7 +46,8 @@ impl DockerWatcher {
         if !has_ended {
             return Ok(());
         }
-        // An engine that shuts down stops its containers, and may be gone before it has reported their ends.
+        // A daemon that shuts down stops its containers, and may exit before it has sent their exit
+        // events.
         let stopping = self
             .announced
             .keys()
@@ -63,7 +68,8 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Whether a container stops, and the kernel will show its end. It may serve until then.
+    /// Whether a container is stopping and its exit can be detected through the kernel. It may
+    /// serve until then.
     fn is_seen_stopping(&self, id: &str) -> bool {
         self.is_stopping(id)
             && self.announced_private().any(|(other, private)| {
@@ -78,13 +84,14 @@ impl DockerWatcher {
             })
     }
 
-    /// Withdraws a container whose end no event has reported.
+    /// Withdraws a container for which no exit event arrived.
     pub(super) async fn withdraw(&mut self, id: &str) -> Result<(), SessionEnd> {
         self.tracked.entry(id).ended(Instant::now());
         self.delete(id).await
     }
 
-    /// Withdraws the instances if the awaited process of the engine accepts a request and does not answer.
+    /// While a daemon restart is expected, withdraws all instances if the daemon accepts a ping but
+    /// does not respond.
     pub(super) async fn await_restart(&mut self) -> Result<(), SessionEnd> {
         if !matches!(self.restart, Restart::Awaited) {
             return Ok(());
@@ -108,13 +115,13 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// Whether the next attempt needs no back-off: this one has lasted long enough, or there is no engine at a local socket,
-    /// where a new one has to be noticed at once.
+    /// Whether to retry without backoff: either the attempt already waited for a timeout, or the
+    /// local socket has no daemon and a new one must be noticed at once.
     pub(super) fn retries_at_once(&self, error: &EngineError) -> bool {
         let is_absent = match error {
             EngineError::Timeout(_) => return true,
             EngineError::Connect(_) => true,
-            // The answer of a filter without an engine.
+            // A socket proxy returns 503 when the daemon behind it is down.
             EngineError::Status { status, .. } => *status == StatusCode::SERVICE_UNAVAILABLE,
             _ => false,
         };

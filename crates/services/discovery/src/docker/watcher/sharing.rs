@@ -1,5 +1,5 @@
-//! Containers that use the network of another one: announced with the owner's ports, withdrawn when the owner ends,
-//! and refreshed after each event of the owner.
+//! Handles containers that share another container's network. They are announced with the owner's
+//! ports, withdrawn when the owner exits, and refreshed after each of the owner's events.
 
 use std::ops::ControlFlow;
 
@@ -20,14 +20,16 @@ use crate::Instance;
 
 /// Reason why a container that uses the network of another one is not announced.
 enum NetworkFault {
-    /// The owner of this name has received a signal to end, or has just ended. That needs no remedy yet.
+    /// The named owner has received a stop signal or has just exited. This is not reported as a
+    /// problem yet.
     Ending(String),
     Lost(Problem),
 }
 
 impl DockerWatcher {
-    /// Finds the owner of the network that `container` uses; `None` if that is its own. Breaks with the instance to
-    /// announce if the owner's ports do not lead to the container, or cannot be determined.
+    /// Finds the container whose network `container` shares; `None` if it has its own. Returns
+    /// `Break` with the instance to announce, if any, when the owner's ports do not lead to the
+    /// container or cannot be determined.
     pub(super) async fn network_owner<'a>(
         &mut self,
         container: &'a Container,
@@ -81,7 +83,8 @@ impl DockerWatcher {
         ControlFlow::Break(None)
     }
 
-    /// Reason why a container lacks the network of its running owners: an owner is ending, or was started after it.
+    /// Checks whether a container has lost its shared network, because an owner is stopping or was
+    /// started after it.
     async fn find_network_fault(
         &self,
         container: &Container,
@@ -115,8 +118,8 @@ impl DockerWatcher {
         self.client.try_inspect(id).await?.running_since
     }
 
-    /// Reason why the owner of a container's network is not listed; `None` if it runs, or if the engine gives no
-    /// information.
+    /// Explains why the owner of a container's network is not listed; `None` if it is running, or
+    /// if the inspection fails.
     async fn find_owner_fault(&self, container: &Container, owner: &str) -> Option<NetworkFault> {
         let (short, user) = (short_id(owner), shell_word(container.display_name()));
         let lost = |fault| {

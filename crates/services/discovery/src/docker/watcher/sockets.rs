@@ -1,4 +1,4 @@
-//! Polls of the sockets of the containers of projects.
+//! Polls the listening sockets of project containers.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -18,13 +18,15 @@ use super::{
 };
 use crate::Instance;
 
-/// Time for which polls may delay events. The remaining containers stay due.
+/// Maximum time for which a batch of polls may delay event handling. The remaining containers stay
+/// due.
 const BATCH_TIME: Duration = Duration::from_millis(20);
 /// Maximum number of services in a problem.
 const SERVICES_MAX: usize = 4;
 
 impl DockerWatcher {
-    /// Polls a container before its first announcement, so that a new agent withdraws no port.
+    /// Polls a container before it is first announced, so that a restarted agent does not withdraw
+    /// any port.
     pub(super) async fn begin_observation(&mut self, container: &Container) {
         let id = &container.id;
         let is_wanted = project::has_named_ports(container) && !labels::is_hidden(container);
@@ -41,8 +43,9 @@ impl DockerWatcher {
         self.schedule_poll();
     }
 
-    /// Adds the sockets of a container to its instance. A worker may inherit `EXPOSE` from the image of a server, so the ports of
-    /// a service that was accepted without a listener count as undeclared until the container listens at one of them.
+    /// Adds a container's listening sockets to its instance. A worker may inherit `EXPOSE` from a
+    /// server's image. So if the deploy accepted the service without a listener, its ports count as
+    /// undeclared until it listens on one of them.
     pub(super) fn apply_observation(&mut self, container: &Container, instance: &mut Instance) {
         let Some(observation) = &mut self.tracked.entry(&container.id).observation else {
             return;
@@ -61,7 +64,7 @@ impl DockerWatcher {
         }
     }
 
-    /// Polls a container out of turn. The caller announces it.
+    /// Polls a container's sockets immediately. The caller must announce any change.
     pub(super) async fn reread_sockets(&mut self, id: &str) {
         let known = &mut self.tracked.entry(id).observation;
         if let Some(observation) = known.take_if(|known| known.visibility == Visibility::Visible) {
@@ -70,7 +73,8 @@ impl DockerWatcher {
         }
     }
 
-    /// Makes a read of a container's sockets due, after another sign of a change.
+    /// Schedules an immediate read of a container's sockets, when something else suggests that they
+    /// changed.
     pub(super) fn invalidate_sockets(&mut self, id: &str) {
         if let Some(observation) = &mut self.tracked.entry(id).observation {
             observation.invalidate(Instant::now());
@@ -106,13 +110,13 @@ impl DockerWatcher {
         Ok(())
     }
 
-    /// The problem of containers whose processes the agent does not see.
+    /// Returns a problem if the agent cannot see the processes of some containers.
     pub(super) fn hidden_sockets(&self) -> Option<Problem> {
         let hidden = self
             .observations()
             .filter(|(_, observation)| observation.visibility == Visibility::Hidden);
         let instances = hidden.filter_map(|(id, _)| self.announced.get(id));
-        // A container that was killed may take long to end.
+        // Skip leaving containers: one that was killed may take a long time to exit.
         let running = instances.filter(|instance| !instance.is_leaving);
         let services = BTreeSet::from_iter(running.map(|instance| instance.service.name.as_str()));
         if services.is_empty() {
@@ -143,7 +147,8 @@ impl DockerWatcher {
     }
 }
 
-/// Polls at least the first container.
+/// Polls the containers on a blocking thread until [`BATCH_TIME`] is used up, and at least the
+/// first one.
 async fn poll(mut observations: Vec<Observation>) -> Vec<Observation> {
     let now = Instant::now();
     let polled = sys::task::spawn_blocking(move || {
@@ -156,6 +161,6 @@ async fn poll(mut observations: Vec<Observation>) -> Vec<Observation> {
         }
         observations
     });
-    // Fails only when the runtime ends.
+    // Fails only when the runtime shuts down.
     polled.await.unwrap_or_default()
 }

@@ -1,11 +1,12 @@
-//! Everything that the watcher remembers of a container, in one record. Pure.
+//! The watcher's per-container state. Pure.
 //!
-//! A record changes as a whole when its container has [started](Tracked::started), has [ended](Tracked::ended) or is
-//! [listed](Tracked::listed). It does not outlast a listing without the container.
+//! The state is updated as a whole when its container has [started](Tracked::started), has
+//! [exited](Tracked::ended) or is [listed](Tracked::listed). It is dropped when a listing no longer
+//! has the container.
 //!
-//! An engine reports the end of a container before its listing shows it, and a stop signal that no listing ever shows. So the
-//! state from the event takes precedence for a while, and then the listing's. A container that was withheld in vain returns by
-//! itself.
+//! Docker sends an exit event before its listings reflect the exit, and listings never show a stop
+//! signal. So an event overrides the listing for a limited time. A container that was withdrawn but
+//! kept running is then announced again automatically.
 
 use std::{
     borrow::Borrow,
@@ -23,69 +24,71 @@ use super::{
 };
 use crate::EngineHealth;
 
-/// Time after which a listing reflects an event.
+/// Time after which listings are expected to reflect an event.
 const SETTLED_AFTER: Duration = Duration::from_secs(2);
 
 /// The short ID of a container, which is also that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) struct ContainerId(String);
 
-/// The records of all containers. Its methods take full and short IDs.
+/// The tracked state of all containers. Its methods accept both full and short IDs.
 #[derive(Debug, Default)]
 pub(super) struct TrackedContainers(BTreeMap<ContainerId, Tracked>);
 
-/// The record of one container.
+/// The tracked state of one container.
 #[derive(Debug, Default)]
 pub(super) struct Tracked {
     /// State from an event that listings may not reflect yet, and the time at which it expires.
     event_override: Option<(EventOverride, Instant)>,
-    /// Whether it was stopped, and so has not crashed.
+    /// Whether the container was stopped deliberately, so that its exit is not a crash.
     pub(super) is_stopped: bool,
-    /// Exit code of the run that has just ended, from its event.
+    /// Exit code from the container's latest exit event.
     pub(super) exit_code: i64,
-    /// Whether the engine has reported a lack of memory in its latest run.
+    /// Whether Docker reported an OOM kill during the latest run.
     pub(super) is_out_of_memory: bool,
     pub(super) health: KnownHealth,
-    /// Its restart loop, with the time at which that is over.
+    /// If the container is in a restart loop: when the loop counts as over, and the problem to
+    /// report.
     pub(super) restart: Option<(Instant, Problem)>,
-    /// Correction that needed an inspection.
+    /// The cached remedy and fix command, which took an inspection to build.
     pub(super) advice: Option<KnownAdvice>,
-    /// Its variables that resemble labels; `None` until they were read.
+    /// The environment variables that resemble labels; `None` until inspected.
     pub(super) variables: Option<Variables>,
-    /// Whether it has the name of its service, if it is a one-off container; `None` until that was read.
+    /// For a one-off container, whether it has its service's name as a network alias; `None` until
+    /// inspected.
     pub(super) has_service_alias: Option<bool>,
-    /// Containers whose network it uses.
+    /// The containers whose network this container shares.
     pub(super) network_owners: Vec<ContainerId>,
-    /// Time of its first network event since the last listing or its end.
+    /// Time of the container's first network event since the last listing or its last exit.
     pub(super) connected_at: Option<SystemTime>,
-    /// Way to the private ports of its present run.
+    /// How the private ports of the current run are reached.
     pub(super) private: Option<PrivatePorts>,
-    /// Sockets of its present run, if it is part of a project.
+    /// The listening sockets of the current run, if the container is part of a project.
     pub(super) observation: Option<Observation>,
 }
 
-/// Subject and changes of a container, and remedy and command for them.
+/// `((subject, correction), (remedy, command))`: a cache key and the advice cached for it.
 pub(super) type KnownAdvice = ((String, String), (String, String));
 
 /// State of a container, as an event reported it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum EventOverride {
-    /// It has ended.
+    /// The container has exited.
     Ended,
-    /// It is paused.
+    /// The container is paused.
     Paused,
-    /// It is no longer paused.
+    /// The container was unpaused.
     Resumed,
-    /// It has received a signal to end, and finishes its work.
+    /// The container has received a stop signal and is shutting down.
     Stopping,
-    /// It has received `KILL`, and does no more work.
+    /// The container has received SIGKILL.
     Killed,
 }
 
-/// Last result of the engine's check of a container.
+/// The last known result of a container's Docker health check.
 #[derive(Debug, Clone, Default)]
 pub(super) enum KnownHealth {
-    /// The engine has to be asked.
+    /// The container must be inspected to get the result.
     #[default]
     Unknown,
     NoCheck,
@@ -95,9 +98,9 @@ pub(super) enum KnownHealth {
 /// State of a container in a complete listing.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Listed {
-    /// It runs, is paused, or waits for its restart.
+    /// The container is running, paused or restarting.
     Running {
-        /// Whether the listing has the result of its check.
+        /// Whether the listing includes the health check result.
         has_health: bool,
     },
     Stopped,
@@ -106,9 +109,9 @@ pub(super) enum Listed {
 /// Difference between a listing and an event that it should reflect by now.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Contradiction {
-    /// It has ended, and is listed as running: the engine may only be slow.
+    /// The container has exited but is still listed as running. Docker may just be slow.
     StillListed,
-    /// It has received a signal to end, and did not.
+    /// The container received a stop signal but did not exit.
     Survived,
 }
 
@@ -133,7 +136,7 @@ impl TrackedContainers {
         self.0.get(short_id(id))
     }
 
-    /// Returns the record of a container, which begins empty.
+    /// Returns a container's state, creating it if needed.
     pub(super) fn entry(&mut self, id: &str) -> &mut Tracked {
         self.0.entry(ContainerId::of(id)).or_default()
     }
@@ -153,7 +156,8 @@ impl TrackedContainers {
         self.0.values().filter_map(Tracked::override_end).min()
     }
 
-    /// Applies a complete listing made now, which has these containers by short ID.
+    /// Applies a full listing, keyed by short ID. Returns the containers for which it contradicts
+    /// an event.
     pub(super) fn listed(
         &mut self,
         listing: &BTreeMap<&str, Listed>,
@@ -173,7 +177,8 @@ impl TrackedContainers {
 }
 
 impl Tracked {
-    /// Begins a new run. A restart loop goes on, and the container has joined its networks just before.
+    /// Resets the state for a new run. Keeps the restart loop, and the time at which the container
+    /// joined its networks just before.
     pub(super) fn started(&mut self) {
         self.event_override = None;
         self.is_stopped = false;
@@ -184,7 +189,7 @@ impl Tracked {
         self.observation = None;
     }
 
-    /// Ends a run, as an event has reported now.
+    /// Records an exit event.
     pub(super) fn ended(&mut self, now: Instant) {
         self.is_stopped |= self.is_stopping(now);
         self.event_override = Some((EventOverride::Ended, now + SETTLED_AFTER));
@@ -200,18 +205,18 @@ impl Tracked {
         let Listed::Running { has_health } = listed else {
             *self = Self {
                 is_stopped: self.is_stopped || self.is_stopping(now),
-                // It may be about to start.
+                // Keep this, as the container may be about to start.
                 connected_at: self.connected_at,
                 ..Self::default()
             };
             return None;
         };
-        // The listing may be older than the end.
+        // Keep the flag while the listing may be older than the exit.
         self.is_stopped &= in_effect == Some(EventOverride::Ended);
         self.restart.take_if(|(until, _)| *until <= now);
         self.connected_at = None;
         if !has_health {
-            // The event of a new result may have been missed.
+            // A health event may have been missed, so inspect again.
             self.health = KnownHealth::Unknown;
         }
         let (expired, _) = self.event_override.take_if(|(_, until)| *until <= now)?;
@@ -224,7 +229,8 @@ impl Tracked {
 
     /// Records that the container was paused or resumed now.
     pub(super) fn set_paused(&mut self, is_paused: bool, now: Instant) {
-        // A container that is to end stays in that state, paused or not, until it has ended or its time is over.
+        // A stopping container stays in that state, paused or not, until it exits or its grace
+        // period is over.
         if self.is_stopping(now) {
             return;
         }
@@ -235,17 +241,18 @@ impl Tracked {
         self.event_override = Some((state, now + SETTLED_AFTER));
     }
 
-    /// Records that the container has received a signal to end, and has time until then.
+    /// Records that the container has received a stop signal, and has until `until` to exit.
     pub(super) fn set_stopping(&mut self, until: Instant) {
         self.event_override = Some((EventOverride::Stopping, until));
     }
 
-    /// Records that the container has received `KILL`. Listings may show it as running until then.
+    /// Records that the container has received SIGKILL. Listings may show it as running until
+    /// `until`.
     pub(super) fn set_killed(&mut self, until: Instant) {
         self.event_override = Some((EventOverride::Killed, until));
     }
 
-    /// Whether it has received a signal to end, and its time is not over.
+    /// Whether the container has received a stop signal and is still within its grace period.
     pub(super) fn is_stopping(&self, now: Instant) -> bool {
         matches!(
             self.event_override(now),

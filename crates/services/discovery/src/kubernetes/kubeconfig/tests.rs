@@ -159,7 +159,8 @@ async fn client_certificate_of_version_1_is_used_with_its_own_key() {
 
 #[tokio::test]
 async fn exec_plugin_runs_again_after_a_rejected_token() {
-    // Records its input, and prints its first argument at the first run, later the second one.
+    // The script records its input, and prints its first argument on the first run and its second
+    // one afterwards.
     let script = r#"
         echo "$KUBERNETES_EXEC_INFO" >> "$RUNS"
         [ $(wc -l < "$RUNS") -eq 1 ] || shift

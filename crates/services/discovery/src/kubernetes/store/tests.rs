@@ -180,7 +180,7 @@ fn sends_only_relevant_changes() {
     let update = store.apply_pod(Event::Apply(leaving.clone()));
     assert_eq!(update.events, [SourceEvent::Delete { id: "b".to_owned() }]);
     assert_eq!(update.remarks[0].1.len(), 1);
-    // The end of a pod removes the remark, even if the pod was no longer announced.
+    // Deleting a pod removes its diagnostic, even if the pod was no longer announced.
     let update = store.apply_pod(Event::Delete(leaving));
     assert!(update.events.is_empty());
     assert_eq!(update.remarks, [("shop/b".to_owned(), Vec::new())]);
@@ -195,8 +195,8 @@ fn sends_only_relevant_changes() {
     assert_eq!(store.instances(), 0);
 }
 
-/// The instance of the recorded pod `web-0`, with this recorded Service and the recorded node `n1`, and its remarks.
-/// `change` modifies the pod, the Service and the node.
+/// Returns the instance and diagnostics of the recorded pod `web-0`, with this recorded Service and
+/// the recorded node `n1`. `change` modifies the pod, the Service and the node.
 fn recorded(service: &str, change: impl FnOnce([&mut Value; 3])) -> (Service, Vec<String>) {
     let find = |list: &str, name: &str| {
         let mut objects = items(list).into_iter();

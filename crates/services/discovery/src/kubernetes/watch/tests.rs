@@ -1,4 +1,4 @@
-//! Tests of the watch protocol: the requests and events that follow from a server's answers.
+//! Tests of the watch protocol: the requests and events that follow from a server's responses.
 
 use serde_json::json;
 
@@ -110,7 +110,7 @@ fn expired_continue_token_restarts_without_pages() {
     let first = body("list-page-1");
     list_watch.receive_page(first.as_bytes()).unwrap();
     let error = list_watch.receive_error(410, body("410-continue").as_bytes());
-    // Only an expired watch is followed by a request without a pause.
+    // Only an expired watch is retried without backoff.
     let is_refused = |error| matches!(error, WatchError::Refused { code: 410, .. });
     assert!(is_refused(error));
     let whole = "/api/v1/nodes?limit=0&labelSelector=a%2Cb%21%3Dc";
@@ -147,7 +147,7 @@ fn follows_recorded_pod_lifecycle() {
     states.dedup();
     let life = ["listed", "not ready", "ready", "terminating", "deleted"];
     assert_eq!(states, life);
-    // The bookmark at its end.
+    // The next watch resumes from the bookmark at the end of this one.
     let request = list_watch.next_request();
     assert!(request.path.contains("&resourceVersion=3"), "{request:?}");
 }

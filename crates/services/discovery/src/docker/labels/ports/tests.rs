@@ -27,7 +27,7 @@ fn container(bindings: &[(&str, u16, u16)]) -> Container {
     }))
 }
 
-/// The announced endpoints, and the complaints.
+/// Returns the announced endpoints and the warnings.
 fn announced(container: &Container, advertise_ip: &str) -> (Vec<String>, String) {
     let mut warnings = Vec::new();
     let ports = ports(container, advertise_ip.parse().unwrap(), &mut warnings);
@@ -111,7 +111,7 @@ fn port_of_the_other_family_is_omitted_with_a_remedy() {
             assert!(warnings.contains(part), "{part}: {warnings}");
         }
     }
-    // A port without a ServicePort causes no complaint.
+    // A port without a ServicePort causes no warning.
     let (endpoints, warnings) = announced(&container(&[("::", 81, 32769)]), IPV4);
     assert_eq!((endpoints.len(), warnings.as_str()), (0, ""));
 }

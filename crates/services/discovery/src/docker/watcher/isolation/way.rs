@@ -1,10 +1,10 @@
-//! The way from this host to the private ports of a container, found by connection tests.
+//! Determines by connection tests how this host can reach a container's private ports.
 //!
-//! Only addresses on bridges of this host are tested directly: any other may be that of another machine. A refused
-//! connection shows that packets arrive, so ports of UDP are tested by TCP, too.
+//! Only addresses on this host's bridges are tested directly, since any other may belong to another
+//! machine. A refused connection proves that packets arrive, so UDP ports are also tested over TCP.
 //!
-//! A program with a full queue of connections is as silent as one behind a firewall. But its kernel still refuses a
-//! connection to a closed port.
+//! A server with a full accept queue times out just like one behind a firewall. The two are told
+//! apart by connecting to a closed port, which the kernel still refuses.
 
 use std::{
     fs, io,
@@ -28,37 +28,38 @@ const PORTS_MAX: usize = 16;
 /// A port at which no program can listen.
 const CLOSED_PORT: u16 = 0;
 
-/// A container with private ports.
+/// A container whose private ports are to be tested.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::docker::watcher) struct WayTarget {
     /// Its full ID.
     pub(super) id: String,
-    /// Its first process, in the engine's PID namespace.
+    /// The PID of its main process, in the Docker daemon's PID namespace.
     pub(super) process: Option<u32>,
     /// Numbers of its private ports.
     pub(super) ports: Vec<u16>,
     /// Its addresses, in order of preference.
     pub(super) addresses: Vec<IpAddr>,
-    /// Those of them in bridge networks of an engine that shares the network of this host.
+    /// The addresses that are on bridge networks of a daemon in this host's network namespace.
     pub(super) bridged: Vec<IpNet>,
 }
 
-/// The way to a container.
+/// How this host can reach a container, according to the connection tests.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(in crate::docker::watcher) struct ContainerWay {
     /// Address of the container; unspecified if it has none.
     pub(super) ip: IpAddr,
     /// Whether that address is on a bridge of this host.
     pub(super) is_bridged: bool,
-    /// Whether this host uses that address for something else: itself, or the containers of another engine.
+    /// Whether the address also means something else on this host: the host itself, or a container
+    /// of another daemon.
     pub(super) is_ambiguous: bool,
-    /// Its namespace, if connections must start there.
+    /// The container's network namespace, if connections must be made from inside it.
     pub(super) entrance: Option<Namespace>,
     /// Number of ports that have accepted a direct connection.
     pub(super) open_ports: usize,
     /// Ports that cannot be reached.
     pub(in crate::docker::watcher) unreachable: Vec<u16>,
-    /// Reason why the namespace cannot be entered, if there are such ports.
+    /// Why the namespace cannot be entered. Only set if some ports are unreachable.
     pub(super) obstacle: Option<Obstacle>,
 }
 
@@ -75,14 +76,14 @@ pub(super) enum Obstacle {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum ConnectOutcome {
     Silent,
-    /// The port is silent, but packets reach the container.
+    /// The connection timed out, but packets do reach the container.
     Busy,
     Refused,
     Accepted,
 }
 
 impl ContainerWay {
-    /// Whether this host connects to all ports by itself.
+    /// Whether all ports are reachable without entering the container's namespace.
     pub(super) fn is_direct(&self) -> bool {
         self.is_bridged && self.entrance.is_none() && self.unreachable.is_empty()
     }
@@ -94,8 +95,8 @@ impl ContainerWay {
 }
 
 impl WayTarget {
-    /// Finds the way. The `current` address stays unless another one is better. `bridges` are the [`bridge_addresses`], and
-    /// `limit` is the timeout of each test.
+    /// Tests how the container can be reached. Keeps the `current` address unless another one is
+    /// better. `bridges` are the [`bridge_addresses`], and `limit` is the timeout of each test.
     pub(super) async fn find_way(
         &self,
         current: Option<IpAddr>,
@@ -144,7 +145,8 @@ impl WayTarget {
                         .any(|(inside, direct)| inside > direct)
                 };
                 if is_better(&answers) && !answers.contains(&ConnectOutcome::Silent) {
-                    // A firewall rejects the packets, or the program has just begun to listen.
+                    // Test again: either a firewall rejects the packets, or the server has only
+                    // just started listening.
                     answers = self.test(ip, None, limit).await;
                 }
                 way.entrance = is_better(&answers).then_some(entrance);
@@ -160,7 +162,8 @@ impl WayTarget {
         way
     }
 
-    /// The ports without an answer. Those that were not tested count like the last one.
+    /// Returns the ports that did not respond. Untested ports get the result of the last tested
+    /// one.
     fn silent_ports(&self, answers: &[ConnectOutcome]) -> Vec<u16> {
         let is_silent = |index: usize| {
             answers.get(index).or_else(|| answers.last()) == Some(&ConnectOutcome::Silent)
@@ -172,7 +175,8 @@ impl WayTarget {
             .collect()
     }
 
-    /// The address on a bridge of this host with the best answers, and these; `None` if there is no such address.
+    /// Returns the bridged address with the best test results, together with those results; `None`
+    /// if no address is on a bridge of this host.
     async fn best_direct(
         &self,
         current: Option<IpAddr>,
@@ -215,7 +219,7 @@ impl WayTarget {
         best
     }
 
-    /// Tests the ports at once, and returns the answers in their order.
+    /// Tests the ports concurrently, and returns the outcomes in port order.
     async fn test(
         &self,
         ip: IpAddr,
@@ -240,7 +244,8 @@ impl WayTarget {
         answers.into_iter().map(|(_, answer)| answer).collect()
     }
 
-    /// The entrance to the container's namespace. That must have the address `ip`.
+    /// Finds the container's network namespace, and verifies that it can be entered and has the
+    /// address `ip`.
     fn entrance(&self, ip: IpAddr) -> Result<Namespace, Obstacle> {
         use std::os::unix::fs::MetadataExt as _;
 
@@ -275,7 +280,7 @@ async fn test_port(
         Ok(Err(error)) if error.kind() == io::ErrorKind::ConnectionRefused => {
             ConnectOutcome::Refused
         }
-        // A shortage on this host must not withdraw a port.
+        // Running out of sockets or ports on this host must not withdraw the container's port.
         Ok(Err(error))
             if is_shortage(&error) || error.kind() == io::ErrorKind::AddrNotAvailable =>
         {
@@ -285,10 +290,11 @@ async fn test_port(
     }
 }
 
-/// Whether a process of this host shows the ID of a container. The engine may count processes in another PID namespace, or
-/// on another host.
+/// Whether this PID belongs to the container. Docker's PIDs may refer to another PID namespace or
+/// another host.
 pub(in crate::docker::watcher) fn is_process_of(process: u32, id: &str) -> bool {
-    // Rootless engines may have no control groups, but all mount a file such as `/etc/hostname`.
+    // Rootless containers may have no cgroup, but the ID always appears in a mount such as
+    // `/etc/hostname`.
     ["cgroup", "mountinfo"].iter().any(|file| {
         let content = fs::read_to_string(format!("/proc/{process}/{file}"));
         content.is_ok_and(|content| content.contains(id))
