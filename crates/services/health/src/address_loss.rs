@@ -1,12 +1,13 @@
-//! The short loss of this host's own address, as in a renewal by DHCP. Checks at that address then fail although their instances
-//! are healthy. Peers would learn of it just when the host is back, and send their waiting clients to a backup.
+//! Ignores check failures during a brief loss of this host's own IP address, as in a DHCP renewal.
+//! Checks to that address then fail although the instances are healthy. Peers would learn of the
+//! failures just as the host is back, and send their waiting clients to a backup.
 
 use catalog::SILENCE_GRACE;
 use tokio::time::Instant;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum OwnAddress {
-    /// No interface had it at the start, as behind NAT.
+    /// No local interface had the address at startup, as behind NAT.
     Elsewhere,
     Present,
     MissingSince(Instant),
@@ -20,7 +21,8 @@ impl OwnAddress {
         }
     }
 
-    /// Takes the result of a check. Returns whether it is a failure that does not count.
+    /// Processes a check result. Returns whether it is a failure to ignore because the address is
+    /// missing.
     pub(super) fn excuses(
         &mut self,
         has_failed: bool,

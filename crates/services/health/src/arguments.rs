@@ -8,7 +8,7 @@ use gotemplate::{Functions, Parameter, Template, Value};
 
 use catalog::template_context::{Instance, real_port};
 
-/// Maximum number of calls without a port that are kept.
+/// Maximum number of recorded `tcp`/`udp` calls that matched no port.
 const MISSING_MAX: usize = 4;
 
 /// Reason for a failed template.
@@ -22,11 +22,11 @@ pub(super) enum ArgumentsError {
     Execute(#[from] gotemplate::ExecError),
 }
 
-/// The text of a template.
+/// The output of an evaluated template.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Evaluated {
     pub(super) text: String,
-    /// Calls that found no port, each once.
+    /// The distinct `tcp`/`udp` calls that matched no port.
     pub(super) missing: Vec<PortCall>,
 }
 
@@ -129,7 +129,7 @@ mod tests {
 
     use super::*;
 
-    /// The record behind Go's answers below.
+    /// The record from which Go produced the expected outputs below.
     fn record() -> Service {
         let port = |kind: &str, port, service_port| Port {
             kind: kind.to_owned(),

@@ -1,9 +1,9 @@
-//! Health checks as configured by labels or the static file, turned into plans. Pure.
+//! Builds check plans from the health check settings in labels or the static file. Pure.
 //!
-//! The kinds are Go Sidecar's `HttpGet`, `External` and `AlwaysSuccessful`, and in addition `Tcp`,
-//! `Grpc`, `Docker` and, for pods, `Kubernetes`, in any letter case; any other value means
-//! `HttpGet`. A check that cannot run always fails and gives the reason. Remarks for the owner of
-//! the instance are notices.
+//! The kinds are Go Sidecar's `HttpGet`, `External` and `AlwaysSuccessful`, plus `Tcp`, `Grpc`,
+//! `Docker` and, for pods, `Kubernetes`, in any letter case; any other value means `HttpGet`. A
+//! check that cannot run always fails and gives the reason. Diagnostics for the user are called
+//! notices here.
 
 mod kinds;
 mod port;
@@ -35,30 +35,31 @@ const HEADER: &str = "HealthCheckHeader_";
 /// Check plan of an instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct CheckPlan {
-    /// The kind, as owners write it.
+    /// The kind of check, as users name it.
     pub(super) kind: CheckKind,
     /// The check itself.
     pub(super) check: Check,
     /// Interval, timeout and thresholds.
     pub(super) policy: CheckPolicy,
-    /// Mistakes of the owner.
+    /// Diagnostics about errors in the check's configuration.
     pub(super) notices: Vec<Remark>,
-    /// The notice that the owner has given no check, which is no mistake.
+    /// An informational notice that no check is configured, so the default is used.
     pub(super) default: Option<Remark>,
     /// The notice that explains a failure of the check.
     pub(super) cause: Option<Remark>,
-    /// The notice that explains a failure without an answer.
+    /// A possible explanation, shown only if the check fails without any response.
     pub(super) doubt: Option<Remark>,
-    /// The trial of a default check that sends a request.
+    /// Set while a default HTTP check has yet to find out whether the port speaks HTTP.
     pub(super) trial: Option<Trial>,
-    /// Whether the check waits until the way to the instance is known.
+    /// Whether the check is postponed until the instance's route behind NAT is known.
     pub(super) is_deferred: bool,
     /// See [`Instance::sockets`]. A change makes this another plan, whose first check runs at once.
     pub(super) sockets: Vec<SocketAddr>,
 }
 
 impl CheckPlan {
-    /// Whether results of one plan continue those of the other: both run the same check.
+    /// Whether both plans run the same check, so that their results count towards the same
+    /// thresholds.
     pub(super) fn is_same_check(&self, other: &Self) -> bool {
         let same = match (&self.check, &other.check) {
             (Check::Docker { .. }, Check::Docker { .. })
@@ -68,7 +69,7 @@ impl CheckPlan {
         same && self.kind == other.kind
     }
 
-    /// Replaces the request of a default check with the fallback of its trial.
+    /// Replaces a default HTTP check with its TCP fallback.
     pub(super) fn fall_back(&mut self) {
         if let Some(trial) = self.trial.take() {
             (self.kind, self.check) = (CheckKind::Tcp, trial.fallback);
@@ -83,7 +84,7 @@ impl CheckPlan {
         ))
     }
 
-    /// The known reason for a failure of the check, in which a program `has_answered` or not.
+    /// Returns the known explanation for a failure. `has_answered` is whether the server responded.
     pub(super) fn cause(&self, has_answered: bool) -> Option<&Remark> {
         let doubt = self.doubt.as_ref().filter(|_| !has_answered);
         self.cause.as_ref().or(doubt)
@@ -98,7 +99,8 @@ impl CheckPlan {
     }
 }
 
-/// A default check that has yet to show that it suits its port; `trial` runs it.
+/// A default HTTP check that has yet to find out whether its port speaks HTTP. The `trial` module
+/// runs it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Trial {
     /// The `Tcp` check of the same port.
@@ -117,12 +119,12 @@ pub(super) enum CheckKind {
     Grpc,
     Docker,
     Kubernetes,
-    /// No check of an owner: the container has crashed.
+    /// Not a user-selectable check: the container has crashed.
     Container,
 }
 
 impl CheckKind {
-    /// Those that owners can set.
+    /// The kinds that users can select.
     const ALL: [Self; 7] = [
         Self::HttpGet,
         Self::External,
@@ -139,7 +141,7 @@ impl CheckKind {
         all.find(|kind| kind.as_str().eq_ignore_ascii_case(word))
     }
 
-    /// Its name in labels, documents and metrics.
+    /// The kind's name in labels, API responses and metrics.
     pub(super) fn as_str(self) -> &'static str {
         match self {
             Self::HttpGet => "HttpGet",
@@ -178,11 +180,12 @@ pub(super) enum Check {
         /// Endpoints of the container to which the engine forwards the connection; `None` if
         /// `address` is no published port, empty if the engine lists no address of the container.
         container: Option<Vec<SocketAddr>>,
-        /// Whether a complete connection to `address` may confirm that the container refuses. A server that begins to
-        /// listen at that moment notices it.
+        /// Whether a full connection to `address` may be opened to confirm that the container
+        /// refuses. A server that starts listening at that moment would see this connection.
         may_confirm: bool,
     },
-    /// Healthy while one of these addresses accepts connections. Images expose ports that their programs may not open.
+    /// Healthy while any of these addresses accepts connections. Images may expose ports that their
+    /// processes never open.
     AnyTcp {
         /// The address whose failure is reported.
         first: Address,
@@ -230,7 +233,7 @@ impl fmt::Display for GrpcTarget {
     }
 }
 
-/// The evaluated argument, without credentials, in the form that a shell takes; `unusable: ` and the
+/// Shows the evaluated argument, shell-quoted and without credentials, or `unusable: ` and the
 /// reason if the check cannot run.
 impl fmt::Display for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -257,7 +260,7 @@ impl fmt::Display for Check {
     }
 }
 
-/// As displayed: a URL may have a password.
+/// Uses `Display`, which redacts passwords in URLs.
 impl fmt::Debug for Check {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Check({self})")
@@ -308,7 +311,7 @@ pub(super) struct CheckDefaults {
     pub(super) bind_ip: IpAddr,
     /// See [`HealthConfig::default_endpoint`](super::HealthConfig::default_endpoint).
     pub(super) default_endpoint: String,
-    /// Default pace, for instances without settings of their own.
+    /// Default interval, timeout and thresholds, for instances that do not set their own.
     pub(super) policy: CheckPolicy,
 }
 
@@ -338,8 +341,8 @@ impl CheckDefaults {
     }
 }
 
-/// The remarks about the check of an instance, on a host with these addresses. Only their corrections are reliable: the
-/// texts name other defaults than those of the agent.
+/// Returns the diagnostics for an instance's check on a host with these addresses. Only their
+/// suggested edits are reliable: the texts use placeholder defaults, not the agent's.
 pub fn remarks(instance: &Instance, advertise_ip: IpAddr, bind_ip: IpAddr) -> Vec<Remark> {
     let defaults = CheckDefaults::new(advertise_ip, bind_ip, "", Duration::ZERO, Duration::ZERO);
     let plan = plan(instance, &defaults);
@@ -467,7 +470,7 @@ impl CheckPlan {
             }
             let headers = kinds::headers(instance, &mut self.notices);
             (self.kind, self.check) = (CheckKind::HttpGet, Check::HttpGet { url, headers });
-            // With header fields, the owner has asked for a request.
+            // No TCP fallback if headers are configured: the user clearly wants an HTTP request.
             let fallback = kinds::tcp(&authority, instance).ok();
             let fallback = fallback.filter(|_| instance.check.headers.0.is_empty());
             self.trial = fallback.map(|fallback| Trial {
@@ -482,7 +485,7 @@ impl CheckPlan {
             self.check_remaining_ports(instance, defaults);
         }
         let (notice, spec) = (self.default_notice(), &instance.check);
-        // Few programs have the path of the default check.
+        // Few servers have the default check's path, so suggest a TCP check instead.
         let is_routed = port::default_port(instance).is_some_and(|port| port.service_port != 0);
         let is_open = is_routed
             && self.kind == CheckKind::HttpGet
@@ -495,8 +498,9 @@ impl CheckPlan {
         });
     }
 
-    /// The record lacks the ports that this host cannot reach, but the instance is no worker without a port. Only one that still
-    /// serves by UDP stays unchecked.
+    /// Sets a TCP check for an instance whose unreachable ports were dropped from its record, so
+    /// that it is not mistaken for a worker without ports. It only stays unchecked if it still
+    /// serves over UDP.
     fn check_remaining_ports(&mut self, instance: &Instance, defaults: &CheckDefaults) {
         self.check = match addressed(CheckKind::Tcp, "", instance, defaults) {
             _ if instance.service.port_list().is_empty() => Check::unreachable(),
@@ -525,7 +529,8 @@ impl CheckPlan {
             _ => self.check_of_arguments(instance, defaults),
         };
         if check.is_err() && instance.guidance.is_unreachable {
-            // Advice about its arguments would mislead: they name a port that was left out.
+            // Advice about the arguments would mislead: they name a port that was dropped as
+            // unreachable.
             self.check = Check::unreachable();
             return;
         }
@@ -604,8 +609,8 @@ fn prefixed(start: &str, mut remark: Remark) -> Remark {
     remark
 }
 
-/// Adds the labels of a check that runs to a notice without a correction: a request to the port that clients use, or
-/// else a connection to it.
+/// If a notice has no suggested fix, adds labels for a working check: an HTTP request to the port
+/// that clients use, or else a TCP connection to it.
 fn repaired(
     notice: Remark,
     kind: CheckKind,
@@ -632,7 +637,7 @@ fn repaired(
     )
 }
 
-/// A check of `host:port`; the default is the port that clients use.
+/// Builds a TCP or gRPC check of `host:port`, defaulting to the port that clients use.
 fn addressed(
     kind: CheckKind,
     text: &str,
@@ -658,7 +663,7 @@ fn addressed(
     }
 }
 
-/// Notice for a failed template. Its source is used as the text.
+/// Builds the notice for a template that failed and is therefore used literally.
 fn template_error(source: &str, error: &arguments::ArgumentsError) -> Remark {
     let args = without_credentials(source);
     Remark::new(format!(

@@ -44,7 +44,7 @@ use sys::{log::repeated_failure::RepeatedFailure, task::until};
 /// Capacity of the queue of outcomes; tasks wait while it is full.
 const OUTCOMES_MAX: usize = 256;
 
-/// An instance under observation.
+/// The health checker's state for one instance.
 struct MonitoredInstance {
     service: Service,
     /// Whether it is stopping or paused.
@@ -61,13 +61,13 @@ struct MonitoredInstance {
     reporter: Reporter,
     /// End of the [`monitor::START_PERIOD`] of a container that has not been alive yet.
     starting_until: Option<Instant>,
-    /// Has its failure until then.
+    /// Reports the check's failure, without logging it, until `starting_until`.
     start_reporter: Reporter,
     /// Named ports that refuse connections; `None` before their first test.
     refusing: Option<Vec<u16>>,
     /// Reason why its container refuses connections.
     fault: Option<Fault>,
-    /// The task that finds this reason, until a check has connected.
+    /// The task that diagnoses `fault`. It runs until a check has connected.
     examination: Option<AbortOnDropHandle<()>>,
     generation: u64,
     last: Option<CheckEvidence>,
@@ -80,11 +80,11 @@ struct MonitoredInstance {
 /// Facts about a check that only its results reveal.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Findings {
-    /// A limit of the check, from the last result that passed.
+    /// A notice about a limitation of the check, from the last passing result.
     notice: Option<Remark>,
-    /// The endpoint that the last result is about, if it is not the one of the arguments.
+    /// The endpoint that the last result refers to, if it differs from the one in the arguments.
     endpoint: Option<SocketAddr>,
-    /// Whether the last result is the wrong answer of a program that runs.
+    /// Whether the last check failed although the server responded.
     has_answered: bool,
 }
 
@@ -127,8 +127,8 @@ pub(super) async fn run(
     for monitored in checker.monitored.into_values() {
         let Some(task) = monitored.task else { continue };
         task.abort();
-        // Waits until its connection is closed and its processes are killed. An aborted task has no
-        // result.
+        // Wait until the task's connection is closed and its processes are killed. An aborted task
+        // has no result.
         let _ = task.await;
     }
 }
@@ -175,7 +175,7 @@ impl<P: Probe> HealthChecker<P> {
             let updates = tokio::select! {
                 event = events_rx.recv(), if has_sources => match event {
                     Some((source, event)) => self.handle_event(source, event),
-                    // Known instances are still checked.
+                    // All sources are gone, but keep checking the known instances.
                     None => {
                         has_sources = false;
                         Vec::new()
@@ -196,7 +196,8 @@ impl<P: Probe> HealthChecker<P> {
                 () = self.updates_tx.closed() => return,
             };
             for update in updates {
-                // Routing begins after the listings, and must not undo the ways of the previous agent.
+                // Routing starts once the sources are listed, so wait for the NAT tests, or it
+                // would undo the previous agent's NAT routes.
                 if matches!(update, LocalUpdate::Listed(_)) {
                     self.nat.settled().await;
                 }
@@ -215,7 +216,7 @@ impl<P: Probe> HealthChecker<P> {
         updates
     }
 
-    /// Plans all checks again: they contain the advertised address, or the local one in its place.
+    /// Rebuilds all check plans, since they contain the advertised address or its local equivalent.
     fn handle_new_address(&mut self) -> Vec<LocalUpdate> {
         self.defaults = check_defaults(&self.config);
         self.monitor_all()
@@ -323,13 +324,14 @@ impl<P: Probe> HealthChecker<P> {
         if self.shortage.ends(now.into_std()).is_some() {
             self.shortage_reporter.set(None);
         }
-        // A constant check does not run again.
+        // Never ignore the failure of a constant check, as it does not run again.
         let has_failed = outcome.result.is_err() && !monitored.plan.check.is_constant();
         let is_present = || bind_address::is_present(self.defaults.advertise_ip);
         if self.address.excuses(has_failed, is_present, now) {
             return None;
         }
-        // Kubernetes has thresholds of its own, and sends its clients to a pod as soon as it is ready.
+        // No flap damping for pods: Kubernetes has its own thresholds, and sends traffic to a pod
+        // as soon as it is ready.
         if matches!(monitored.plan.check, Check::Kubernetes { .. }) {
             monitored.state.clear_penalty();
         }
@@ -348,7 +350,8 @@ impl<P: Probe> HealthChecker<P> {
         let evidence = evidence(&outcome, &monitored.plan, now);
         let before = monitored.last.replace(evidence.clone());
         let has_findings = monitored.record_findings(&outcome.result);
-        // Damping matters to the writer even without a new status: a damped instance serves if its service has no other.
+        // Tell the catalog writer about damping even if the status is unchanged: a damped instance
+        // serves if its service has no other.
         let has_changed = is_news || is_damped != was_damped;
         let is_alive = monitored.state.status == Status::Alive;
         let has_start_ended = monitored
@@ -490,8 +493,9 @@ impl MonitoredInstance {
                 ended: crash.ended,
             };
         }
-        // The owner of an unlabelled container has not said what health means for it. A failure must raise no alert, and
-        // an open port must not pass for a healthy instance of a service with the name of its image.
+        // The user has not defined health for an unlabelled container. A failure must not raise an
+        // alert, and an open port must not make it a healthy instance of a service named after its
+        // image.
         let tells_nothing = self.is_unlabelled
             && (self.state.status == Status::Unhealthy || self.plan.kind == CheckKind::Tcp);
         let status = match self.state.status {
@@ -506,7 +510,8 @@ impl MonitoredInstance {
         service
             .traits
             .set_refusing(self.refusing.as_deref().unwrap_or_default());
-        // It gets calls without a passing check only while its ports are known to accept them.
+        // Without a passing check, the instance is only a fallback while its ports are known to
+        // accept connections.
         let lacks_pass =
             matches!(&self.plan.check, Check::Docker { health } if health.healthy != Some(true));
         if lacks_pass && (self.is_leaving || self.refusing.is_none()) {

@@ -1,10 +1,9 @@
 //! Status of an instance, derived from its check results: rise, fall and flap damping. Pure.
 //!
-//! A number of successes in a row makes an instance alive, a number of failures makes it unhealthy.
-//! Becoming unhealthy is never delayed. Becoming alive again is delayed for an instance that keeps
-//! falling: by the penalty of route flap damping (RFC 2439) with one point per fall, because an
-//! instance that takes traffic only to fail under it costs its users more than one that stays away
-//! for a minute.
+//! `rise` consecutive successes make an instance alive, and `fall` consecutive failures make it
+//! unhealthy. Becoming unhealthy is never delayed. Recovery of a flapping instance is delayed by
+//! route flap damping (RFC 2439), with one penalty point each time it turns unhealthy: an instance
+//! that takes traffic only to fail under it hurts users more than one that stays away for a minute.
 
 use std::time::Duration;
 
@@ -13,7 +12,8 @@ use tokio::time::Instant;
 
 use super::policy::CheckPolicy;
 
-/// Half-life of the points. An instance that falls once in this time, for ever, is at the limit.
+/// Half-life of the penalty. An instance that keeps failing once per half-life stays just at the
+/// damping threshold.
 const HALF_LIFE: Duration = Duration::from_secs(30);
 /// With more points than this, an instance is damped: reached by three falls 20 s apart.
 const PENALTY_SUPPRESS: f64 = 2.0;
@@ -21,7 +21,7 @@ const PENALTY_SUPPRESS: f64 = 2.0;
 const PENALTY_REUSE: f64 = 1.0;
 /// Maximum number of points, so that damping lasts three half-lives at most.
 const PENALTY_MAX: f64 = 8.0;
-/// The rule in a sentence.
+/// The damping rule, as shown to users.
 pub(super) const RULE: &str = "each change from alive to unhealthy adds a point, and points halve \
     every 30 s; above 2 points, an instance stays unhealthy until 1 is left, 90 s at most";
 
@@ -61,8 +61,8 @@ impl CheckState {
         self.status != Status::Unknown
     }
 
-    /// Starts over for another check: its results do not continue those of the old one. The status
-    /// stays until they have decided.
+    /// Resets the count of consecutive results when the check changes. The status stays until the
+    /// new results decide it.
     pub(super) fn restart(&mut self) {
         (self.last, self.in_a_row) = (None, 0);
     }

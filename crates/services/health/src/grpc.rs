@@ -36,10 +36,10 @@ pub(super) enum GrpcError {
     /// The response is not valid HTTP/2 or not gRPC.
     #[error("no gRPC response: {reason}")]
     Answer {
-        /// Reason why it is invalid.
+        /// Why the response is invalid.
         reason: String,
     },
-    /// The server answered the call with an error.
+    /// The server returned a gRPC error status.
     #[error("gRPC status {name}: {message:?}")]
     Status {
         /// Number and name of the status.
@@ -47,7 +47,7 @@ pub(super) enum GrpcError {
         /// Message of the status.
         message: String,
     },
-    /// The server answered, and is not serving.
+    /// The server responded with a status other than `SERVING`.
     #[error("its status is {status}, not SERVING")]
     NotServing {
         /// Name of the status in the protocol.
@@ -61,7 +61,7 @@ impl From<Late> for GrpcError {
     }
 }
 
-/// Calls the server once; succeeds if the answer is `SERVING`.
+/// Calls the server once; succeeds if the response is `SERVING`.
 pub(super) async fn check_serving(
     dialer: &Dialer,
     target: &GrpcTarget,

@@ -26,7 +26,7 @@ pub(super) enum InventoryChange {
     },
     /// An instance is gone.
     Gone {
-        /// Its id.
+        /// The instance's ID.
         id: String,
     },
     /// A source completed its first listing.
@@ -45,9 +45,8 @@ impl InventoryChange {
 /// The instances of all sources.
 #[derive(Debug, Default)]
 pub(super) struct Inventory {
-    /// By id, then by source. Ids of different sources are different by construction; should two
-    /// agree all the same, the first source's instance counts, and the other's replaces it when it
-    /// goes.
+    /// Instances by ID, then by source. IDs from different sources differ by construction. If two
+    /// do collide, the first source's instance is used, and the other takes over when it goes away.
     by_id: BTreeMap<String, BTreeMap<SourceName, Instance>>,
     listings: HashMap<SourceName, SourceListing>,
 }
@@ -55,9 +54,9 @@ pub(super) struct Inventory {
 /// Progress of a source's listing.
 #[derive(Debug, Default)]
 struct SourceListing {
-    /// The incomplete listing.
+    /// The instances of the listing in progress.
     pending: Option<BTreeMap<String, Instance>>,
-    /// Whether one was ever completed.
+    /// Whether the source has ever completed a listing.
     completed: bool,
 }
 
@@ -118,7 +117,7 @@ impl Inventory {
             .collect();
         let mut predecessors = match source {
             SourceName::Static => self.predecessors(&complete, &gone),
-            // Containers and pods with another id are other processes.
+            // A container or pod with a new ID is a different process, so it has no predecessor.
             _ => BTreeMap::new(),
         };
         let mut changes = Vec::new();
@@ -134,9 +133,9 @@ impl Inventory {
         changes
     }
 
-    /// The instances of `gone` that new ones replace, by the new ids: an edited entry of the static file has another
-    /// id, although the service behind it goes on. A common port says more than a name, which several services may
-    /// have.
+    /// Maps the ID of each new static instance to the `gone` instance that it replaces. Editing an
+    /// entry of the static file changes its ID, although the service keeps running. A shared port
+    /// is stronger evidence than a name, which several entries may have.
     fn predecessors(
         &self,
         complete: &BTreeMap<String, Instance>,
@@ -307,11 +306,11 @@ mod tests {
             ];
             play(events.concat().into_iter().chain([done.clone()]))
         };
-        // Other images of two services with one name.
+        // Two entries with the same name both get a new image.
         let old = vec![entry("a", "web", 1), entry("b", "web", 2)];
         let new = vec![entry("c", "web", 2), entry("d", "web", 1)];
         assert_eq!(play(old, new), "+a +b !Static +c/b +d/a -a -b");
-        // Another name, and another port.
+        // One entry changes its name, the other its port.
         let old = vec![entry("a", "web", 1), entry("b", "shop", 2)];
         let new = vec![entry("c", "shop", 3), entry("d", "shop", 1)];
         assert_eq!(play(old, new), "+a +b !Static +c/b +d/a -a -b");

@@ -47,21 +47,21 @@ pub enum LocalUpdate {
         /// The instance; its status is the result of its checks (`Unknown` before the first result), its
         /// `updated` is meaningless.
         service: Service,
-        /// Whether its checks have decided on its status since it was discovered; one result is enough
-        /// unless its owner configured more. Until then the writer keeps the last status known to the
-        /// cluster.
+        /// Whether the checks have decided the instance's status since it was discovered. One
+        /// result is enough unless the user configured more. Until then, the writer keeps the last
+        /// status known to the cluster.
         checked: bool,
-        /// Whether it can serve although its status says otherwise: it is stopping, paused or held back. The last instance
-        /// of a service does.
+        /// Whether the instance could serve despite its status, because it is only stopping, paused
+        /// or flap-damped. It then gets traffic if it is the last instance of its service.
         can_serve: bool,
         /// See [`discovery::Instance::container_names`].
         container_names: Vec<String>,
     },
-    /// The container of an instance has crashed. It is shown if its service has no other instance.
+    /// An instance's container has crashed. The instance is only shown if its service has no other.
     Crashed {
         /// The instance, `Unhealthy`.
         service: Service,
-        /// Time of the crash, by the engine's clock.
+        /// Time of the crash, by the Docker daemon's clock.
         ended: Timestamp,
     },
     /// An instance is gone.
@@ -79,17 +79,17 @@ pub enum LocalUpdate {
 pub struct HealthConfig {
     /// Value of `{{ host }}`, and address for checks of ports that are bound to all addresses.
     pub advertise_rx: watch::Receiver<IpAddr>,
-    /// The bind address of services, which a check of their instances must not ask.
+    /// The address at which the proxy serves all services. A check should not target it.
     pub bind_ip: IpAddr,
     /// Path of the default check, for instances without a check of their own; Go Sidecar's is `/version`.
     /// Empty means `/`.
     pub default_endpoint: String,
-    /// Time from one check of an instance to the next, unless its owner sets another; 3 s in Go Sidecar.
-    /// New instances that do not work yet are checked more often. A shorter interval detects failures
-    /// sooner, for more requests.
+    /// Default interval between checks; 3 s in Go Sidecar. New instances that are not healthy yet
+    /// are checked more often. A shorter interval detects failures sooner, at the cost of more
+    /// requests.
     pub interval: Duration,
-    /// Timeout of a check with all its redirects, unless its owner sets another; 2.999 s in Go Sidecar.
-    /// If it exceeds the interval, a hanging instance is detected later than possible.
+    /// Default timeout of a check, including redirects; 2.999 s in Go Sidecar. A timeout longer
+    /// than the interval delays the detection of a hanging instance.
     pub timeout: Duration,
     /// Receives the status of the checks.
     pub status_tx: watch::Sender<Checks>,
@@ -103,8 +103,8 @@ pub struct HealthConfig {
 
 /// Checks the instances of `sources` until `shutdown`, or until the receiver of `updates` is closed.
 ///
-/// An instance is announced unchecked as soon as it is discovered, and again whenever its record or its
-/// status changes. When this returns, no check is running, and no process of one.
+/// An instance is announced unchecked as soon as it is discovered, and again whenever its record or
+/// its status changes. When this returns, no check or check process is running.
 pub async fn run(
     config: HealthConfig,
     dialer: Dialer,

@@ -1,8 +1,9 @@
-//! The addresses at which the program in a container listens, to explain why nothing reaches it.
+//! Inspects the addresses on which a container listens, to explain why it is unreachable.
 //!
-//! Many servers listen on 127.0.0.1 by default. They look well from inside: their log says so, and a HEALTHCHECK passes. The
-//! sockets of a container are in `/proc` of any of its processes, which needs no privilege. An agent that does not see
-//! these processes only knows that connections are refused.
+//! Many servers listen on 127.0.0.1 by default. They look fine from inside: their log says so, and
+//! a HEALTHCHECK passes. A container's sockets can be read without privileges from `/proc` of any
+//! of its processes. An agent that cannot see those processes only knows that connections are
+//! refused.
 
 use std::{
     io,
@@ -20,10 +21,11 @@ use discovery::Instance;
 use net::{container_sockets::ContainerProcess, half_open};
 use sys::backoff::Backoff;
 
-/// First and longest pause between two examinations. The kernel searches all its connections for each.
+/// Initial and maximum backoff between examinations. Each one makes the kernel scan all its
+/// connections.
 const PAUSE_FIRST: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(15);
-/// Timeout for a connection; the bridge of a local engine takes microseconds.
+/// Connect timeout. Over a local Docker bridge, connecting takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Maximum number of ports that are examined, and of other ports in a message.
 const PORTS_MAX: usize = 8;
@@ -32,9 +34,9 @@ const PORTS_MAX: usize = 8;
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Container {
     id: String,
-    /// Its address; one of IPv4 if it has any.
+    /// The container's address, preferably IPv4.
     ip: IpAddr,
-    /// Their numbers in the container.
+    /// The offered TCP ports, as numbered inside the container.
     ports: Vec<u16>,
 }
 
@@ -43,7 +45,8 @@ pub(super) struct Container {
 pub(super) struct Fault {
     pub(super) cause: String,
     pub(super) remedy: String,
-    /// Whether the program has opened the port, so that waiting does not help.
+    /// Whether the server has already opened the port on a wrong address, so that waiting will not
+    /// help.
     pub(super) is_certain: bool,
 }
 
@@ -58,15 +61,16 @@ pub(super) struct Examined {
 /// State of a port.
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum PortState {
-    /// It is open, or nothing can be known about it.
+    /// The port is open, or its state cannot be determined.
     Settled,
-    /// The program has no socket yet.
+    /// The container is not listening yet.
     Awaited,
     Faulty(Fault),
 }
 
 impl Container {
-    /// Returns `None` for other instances, and for a container without an address.
+    /// Returns `None` unless the instance is a container with its own address and an offered TCP
+    /// port.
     pub(super) fn of(instance: &Instance) -> Option<Self> {
         let addresses = instance.own_network.as_ref()?.addresses.iter();
         let ip = *addresses.min_by_key(|ip| ip.is_ipv6())?;
@@ -80,7 +84,8 @@ impl Container {
         (!ports.is_empty()).then_some(Self { id, ip, ports })
     }
 
-    /// The fault of a container of a project, whose source knows its `listeners`. Any of its ports may be unused.
+    /// Diagnoses a project's container from the `listeners` that discovery has observed. Any of its
+    /// declared ports may be unused, so only listening on loopback alone is a fault.
     pub(super) fn fault_in_project(&self, listeners: &[SocketAddr]) -> Option<Fault> {
         if listeners
             .iter()
@@ -120,7 +125,8 @@ impl Container {
         }
     }
 
-    /// The state of the first port that is not open. `process` is one of the container, kept from one call to the next.
+    /// Returns the state of the first port that is not open. `process` caches one of the
+    /// container's processes between calls.
     async fn examine(&self, process: &mut Option<ContainerProcess>) -> PortState {
         for port in self.ports.iter().take(PORTS_MAX) {
             let endpoint = SocketAddr::new(self.ip, *port);
@@ -165,7 +171,7 @@ fn find_listeners(
     Some((process, process.sockets(id)?.tcp))
 }
 
-/// The state of a container's endpoint, by the listening sockets of its network.
+/// Evaluates a container's endpoint against the listening sockets in its network namespace.
 fn judge(endpoint: SocketAddr, listeners: &[SocketAddr]) -> PortState {
     let port = endpoint.port();
     let is_local = |listener: &SocketAddr| listener.ip().to_canonical().is_loopback();
@@ -240,7 +246,7 @@ mod tests {
             (ipv4, "127.0.0.1:80 0.0.0.0:80", "settled"),
             (ipv4, "[::]:80", "settled"),
             (ipv4, "172.18.0.2:80", "settled"),
-            // Docker's name server.
+            // Docker's embedded DNS server.
             (ipv4, "127.0.0.11:40347", "awaited"),
             (
                 ipv4,

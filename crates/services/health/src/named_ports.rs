@@ -1,6 +1,8 @@
-//! Tests of the named TCP ports of an instance. A stand-in opens a port only after an instance has, as scripts wait for that.
+//! Tests an instance's named TCP ports. A stand-in only opens a port once an instance has, because
+//! scripts wait for the port to open.
 //!
-//! Connections decide, and not the sockets of the container: an agent may not see those, and a container may redirect a port.
+//! The tests connect instead of reading the container's sockets: the agent may not see those, and a
+//! container may redirect a port.
 
 use std::{io::ErrorKind, time::Duration};
 
@@ -13,16 +15,17 @@ use crate::{
     probe::{Probe, ProbeFailure},
 };
 
-/// Maximum number of tested ports, which may all be in the record. Further ones count as open.
+/// Maximum number of ports to test, since all of them may be listed in the record. Further ports
+/// count as open.
 const PORTS_MAX: usize = 32;
-/// Timeout for all tests; the bridge of a local engine takes microseconds.
+/// Total timeout for testing all ports. Over a local Docker bridge, connecting takes microseconds.
 const TIMEOUT: Duration = Duration::from_millis(500);
 
 #[derive(Debug)]
 pub(super) struct NamedPorts {
     /// Ports that have accepted no connection yet.
     awaited: Vec<Address>,
-    /// Those that have refused the last test.
+    /// The ports that refused connections in the last test.
     refusing: Option<Vec<u16>>,
 }
 
@@ -36,7 +39,7 @@ impl NamedPorts {
         });
         Self {
             awaited: addresses.take(PORTS_MAX).collect(),
-            // Other instances have nothing to report.
+            // Instances outside projects have nothing to report.
             refusing: (!service.traits.is_in_project()).then(Vec::new),
         }
     }
@@ -45,7 +48,8 @@ impl NamedPorts {
         self.awaited.is_empty()
     }
 
-    /// Tests the awaited ports. Returns those that refuse, if that is news.
+    /// Tests the ports that are not open yet. Returns those that refuse connections, if that list
+    /// has changed.
     pub(super) async fn test(&mut self, probe: &mut impl Probe) -> Option<Vec<u16>> {
         let deadline = Instant::now() + TIMEOUT;
         let mut refusing = Vec::new();
@@ -59,7 +63,7 @@ impl NamedPorts {
             let Err(failure) = Box::pin(probe.run(&check, limit)).await else {
                 continue;
             };
-            // Any other failure tells nothing new: a busy program is silent, too.
+            // Other failures leave the port's state unchanged: a busy server times out too.
             let has_refused = self
                 .refusing
                 .iter()

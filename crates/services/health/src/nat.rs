@@ -1,11 +1,15 @@
-//! The ways to the own instances of a host whose advertised address is on none of its interfaces.
+//! Determines how a host behind NAT, whose advertised address is on none of its interfaces, reaches
+//! its own instances.
 //!
-//! Its records name that address. On a cloud machine it leads through the provider's firewall, which may admit only gossip.
-//! But it may also be the only way: the agent runs in a bridged container, or a router forwards the port to another machine.
-//! So each port is tested. It is reached locally if a program of this host listens there and the advertised address does not
-//! answer. A way that works is kept, as servers and checks may depend on its addresses.
+//! The host's records hold the advertised address. On a cloud machine, that address goes through
+//! the provider's firewall, which may only admit gossip. But it may also be the only route, if the
+//! agent runs in a bridged container or a router forwards the port to another machine. So each port
+//! is tested. It is reached locally if a process on this host listens on it and the advertised
+//! address does not respond. A working route is kept, as servers and checks may depend on its
+//! addresses.
 //!
-//! UDP gives no answer. A local socket decides, unless the TCP port of the same number leads to another machine.
+//! UDP cannot be tested by connecting. A UDP port is reached locally if it has a local socket,
+//! unless the TCP port of the same number leads to another machine.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -29,28 +33,30 @@ use tracing::info;
 
 use crate::check::{self, Check, CheckDefaults, CheckPlan};
 
-/// Timeout for a port that has not answered so far; the first check waits for it. The router is milliseconds away.
+/// Timeout for a port that has never responded. It is short because the first check waits for it,
+/// and the router is only milliseconds away.
 const FIRST_TIMEOUT: Duration = Duration::from_millis(250);
-/// Timeout of later tests. Linux repeats a lost connection request after 1 s.
+/// Timeout of later tests, long enough for Linux to retransmit a lost SYN after 1 s.
 const TIMEOUT: Duration = Duration::from_millis(1500);
-/// Pauses between the tests of a port. They start short, since a new program is about to listen.
+/// Backoff between the tests of a port. It starts short, since a new server is about to listen.
 const PAUSES: Backoff = Backoff::new(Duration::from_millis(100), Duration::from_secs(3));
 
 /// A port at the advertised address.
 type PortKey = (Protocol, u16);
 
-/// The way to a port. All but `Local` use the advertised address.
+/// How this host reaches one of its own ports. All variants but `Local` use the advertised address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Way {
     /// The first test is running.
     Untested,
-    /// No program of this host is known to listen there.
+    /// No process on this host is known to listen on the port.
     Unlistened,
     /// The advertised address leads back to this host.
     Hairpin,
-    /// It may lead to another machine. This is final: when that fails, the program here must not get its clients.
+    /// The advertised address may lead to another machine. This state is final: if that machine
+    /// fails, the local process must not get its clients.
     Forwarded,
-    /// It does not answer, and the program listens at this address.
+    /// The advertised address does not respond, and the server listens on this local address.
     Local(IpAddr),
 }
 
@@ -63,22 +69,25 @@ enum Reply {
 }
 
 impl Way {
-    /// The way after a test. `listener` is the local address at which a program listens.
+    /// Returns the state after a test. `listener` is the local address on which a process listens.
     fn next(self, protocol: Protocol, listener: Option<IpAddr>, reply: Reply) -> Self {
         match (protocol, listener, reply) {
             (.., Reply::FromElsewhere) => Self::Forwarded,
             (Protocol::Tcp, _, Reply::FromHere) => Self::Hairpin,
             (_, Some(ip), _) => Self::Local(ip),
-            // A server that restarts keeps its way. A UDP socket may have been that of a client.
+            // A TCP server that restarts keeps its route. A UDP socket may just have been a
+            // client's.
             (Protocol::Tcp, None, _) if self != Self::Untested => self,
             (_, None, _) => Self::Unlistened,
         }
     }
 }
 
-/// The ports of all instances at the advertised address, with their tests. Other hosts than those behind NAT have none.
+/// Tests and tracks all instances' ports on the advertised address. Empty unless the host is behind
+/// NAT.
 pub(super) struct NatPorts {
-    /// The advertised address, if it is on no interface. Only a setting gives such a one, so it does not change.
+    /// The advertised address, if it is on no local interface. Such an address can only be
+    /// configured explicitly, so it never changes.
     public: Option<IpAddr>,
     host_tx: watch::Sender<LocalHost>,
     ways_tx: watch::Sender<BTreeMap<PortKey, Way>>,
@@ -149,14 +158,14 @@ impl NatPorts {
         }
     }
 
-    /// Waits until a way changes, and passes it on to the routes. Cancel safe.
+    /// Waits until the route to a port changes, and publishes the change for routing. Cancel safe.
     pub(super) async fn changed(&mut self) {
         // The sender is a field, so the channel stays open.
         let _ = self.ways_rx.changed().await;
         self.publish();
     }
 
-    /// Waits until the routes have a tested way for each port.
+    /// Waits until every port has been tested, and publishes the results for routing.
     pub(super) async fn settled(&self) {
         let is_settled =
             |ways: &BTreeMap<PortKey, Way>| ways.values().all(|way| *way != Way::Untested);
@@ -164,7 +173,7 @@ impl NatPorts {
         self.publish();
     }
 
-    /// Returns the plan of a check that takes the way to its port.
+    /// Builds an instance's check plan, using the local address for ports that are reached locally.
     pub(super) fn plan(&self, instance: &Instance, defaults: &CheckDefaults) -> CheckPlan {
         let mut plan = check::plan(instance, defaults);
         let checked = self.checked(instance, &plan.check);
@@ -243,8 +252,8 @@ impl NatPorts {
         self.public.is_some_and(|public| ip.parse() == Ok(public))
     }
 
-    /// Whether the local socket may be that of the proxy or of the agent's DNS, which listen on all addresses in a bridged
-    /// container.
+    /// Whether a local socket on this port may belong to the proxy or the agent's DNS server, which
+    /// listen on all addresses in a bridged container.
     fn may_be_of_agent(&self, (protocol, number): PortKey, service: &Service) -> bool {
         let host = self.host_tx.borrow();
         let is_proxied = host.bind.is_some_and(|ip| ip.is_unspecified())
@@ -292,11 +301,13 @@ impl Tester {
             Ok(Err(error)) if is_shortage(&error) && way != Way::Untested => return way,
             Ok(Err(_)) | Err(_) => Reply::None,
         };
-        // Asked again: the end of the program may be the reason why there is no reply.
+        // Look for the listener again: the server may have exited, which would explain a missing
+        // reply.
         way.next(self.protocol, self.listener().await, reply)
     }
 
-    /// Returns the address of this host towards the router, if a program listens there.
+    /// Returns this host's address on the interface towards the router, if a process listens on the
+    /// port there.
     async fn listener(&self) -> Option<IpAddr> {
         let ip = source_towards(self.public.ip()).filter(|ip| *ip != self.public.ip())?;
         let listens = hairpin::listens(self.protocol, SocketAddr::new(ip, self.public.port()));
@@ -304,7 +315,7 @@ impl Tester {
     }
 
     async fn reply(&self, way: Way) -> std::io::Result<Reply> {
-        // The kernel searches all its connections for the one that returns, so once is enough.
+        // Detecting a hairpin makes the kernel scan all its connections, so only do that once.
         if way == Way::Hairpin {
             return half_open::test(self.public).await.map(|()| Reply::FromHere);
         }

@@ -1,12 +1,12 @@
-//! Policy for the checks of an instance: interval, timeout, and the number of results that change
-//! its status. Pure. Valid settings of the owner take precedence over the agent's.
+//! An instance's check policy: interval, timeout, and rise and fall thresholds. Valid per-instance
+//! settings override the agent's defaults. Pure.
 
 use std::{ops::RangeInclusive, time::Duration};
 
 use discovery::{CheckSpec, Remark};
 use sys::text::values::{parse_duration, print_duration};
 
-/// Labels of the settings, and their meaning.
+/// Each setting's label, and its description for messages.
 pub(super) const INTERVAL: (&str, &str) = ("HealthCheckInterval", "health check interval");
 pub(super) const TIMEOUT: (&str, &str) = ("HealthCheckTimeout", "health check timeout");
 pub(super) const RISE: (&str, &str) = ("HealthCheckRise", "number of successes");
@@ -31,13 +31,14 @@ pub(super) struct CheckPolicy {
     pub(super) interval: Duration,
     /// Timeout of a check.
     pub(super) timeout: Duration,
-    /// Successes in a row that make it alive; at least 1.
+    /// Consecutive successes that make an instance alive; at least 1.
     pub(super) rise: u32,
-    /// Failures in a row that make it unhealthy; at least 1.
+    /// Consecutive failures that make an instance unhealthy; at least 1.
     pub(super) fall: u32,
 }
 
-/// Reads the settings of an instance's owner; missing and invalid ones are taken from `agent`.
+/// Parses an instance's policy settings. Missing and invalid ones are taken from `agent`, and
+/// invalid ones also yield a diagnostic.
 pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Remark>) {
     let mut bad = Vec::new();
     let mut duration = |name, text: &Option<String>, range: RangeInclusive<Duration>, agent| {
@@ -74,7 +75,8 @@ pub(super) fn read(spec: &CheckSpec, agent: CheckPolicy) -> (CheckPolicy, Vec<Re
     )
 }
 
-/// The parsed value; `None` without a text, or with a remark for an invalid one.
+/// Parses one setting. Returns `None` if it is unset or invalid, and adds a diagnostic to `bad` in
+/// the latter case.
 fn setting<T>(
     (label, description): (&str, &str),
     text: &Option<String>,

@@ -25,7 +25,7 @@ pub(super) struct ProbeSuccess {
     pub(super) summary: String,
     /// Beginning of the output.
     pub(super) output: String,
-    /// A limit of the check that only its run reveals.
+    /// A notice about a limitation of the check that only running it reveals.
     pub(super) notice: Option<Remark>,
 }
 
@@ -54,7 +54,7 @@ pub(super) enum ProbeFailure {
         #[source]
         cause: DialError,
     },
-    /// The engine accepts connections for a container that refuses them.
+    /// Docker's userland proxy accepts connections for a container that refuses them.
     #[error(
         "no process listens on {endpoint} in the container, although \
          {address} accepts connections"
@@ -77,7 +77,7 @@ pub(super) enum ProbeFailure {
     /// The command failed.
     #[error(transparent)]
     External(#[from] CommandError),
-    /// The engine's own check of the container fails.
+    /// The container's Docker health check is failing.
     #[error("Docker reports that its HEALTHCHECK fails")]
     Docker {
         /// Last output of that check.
@@ -101,7 +101,7 @@ pub(super) enum ProbeFailure {
 }
 
 impl ProbeFailure {
-    /// The failure without any part of the check's arguments or output, which may be secret.
+    /// Summarises the failure without quoting the check's arguments or output, which may be secret.
     pub(super) fn verdict(&self) -> String {
         let verdict = match self {
             Self::Status { status, .. } => return format!("status {status}"),
@@ -139,7 +139,7 @@ impl ProbeFailure {
         is_caused_by_shortage(self)
     }
 
-    /// Whether a program has accepted the connection of an HTTP check.
+    /// Whether a server accepted the connection of an HTTP check.
     pub(super) fn is_answer(&self) -> bool {
         matches!(
             self,
@@ -173,7 +173,8 @@ pub(super) struct Prober {
     http: HttpClient,
     dialer: Dialer,
     orphans: ProcessReaper,
-    /// See [`tcp::listener`].
+    /// Whether the container's address is known to lead to another container; see
+    /// [`tcp::listener`].
     is_foreign: bool,
 }
 
@@ -294,7 +295,8 @@ impl Prober {
         limit: Duration,
     ) -> Result<ProbeSuccess, ProbeFailure> {
         let response = self.http.get(url, headers.clone(), limit).await?;
-        // A server may repeat the header fields, which may be credentials, in parts or in another form.
+        // Drop the body if headers were sent: they may be credentials, which a server could echo in
+        // part or in another form.
         let body = match headers.is_empty() {
             true => String::from_utf8_lossy(&response.body_start)
                 .trim()
@@ -330,7 +332,8 @@ mod tests {
     use super::*;
     use net::resolver::Resolver;
 
-    /// Output of a check with these header fields, of a server that refuses a part of a token.
+    /// Returns the output of a check with these headers, against a server whose error quotes part
+    /// of the token.
     async fn output(headers: HeaderMap) -> String {
         let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
         let url = format!("http://{}/", listener.local_addr().unwrap());

@@ -11,25 +11,25 @@ use std::time::Duration;
 use sys::backoff::Backoff;
 use tokio::time::Instant;
 
-/// Pause after the first failed check of a new instance. It doubles with every failure, up to the
-/// interval: an instance that needs 300 ms to start is detected at 350 ms, for three requests more
-/// than at a steady pace.
+/// Delay after a new instance's first failed check. It doubles with every failure, up to the
+/// interval: an instance that needs 300 ms to start is detected at 350 ms, at the cost of three
+/// extra requests.
 const RETRY_FIRST: Duration = Duration::from_millis(50);
 
 /// Schedule of one instance. Its first check is due at once.
 #[derive(Debug)]
 pub(super) struct Schedule {
     interval: Duration,
-    /// The first steady wait. It differs between instances, so that those discovered together are
-    /// not checked together for ever.
+    /// The first wait at the steady interval. It differs between instances, so that those
+    /// discovered together are not always checked together.
     first_wait: Option<Duration>,
-    /// The pauses while the instance is new.
+    /// The retry backoff while the instance is new.
     retry: Option<Backoff>,
 }
 
 impl Schedule {
-    /// `id` determines the phase of the steady checks: always the same one, so that a run can be
-    /// repeated.
+    /// `id` determines the phase of the steady checks, deterministically, so that runs are
+    /// reproducible.
     pub(super) fn new(interval: Duration, id: &str) -> Self {
         // Ids that differ little differ only in the low bits of the hash.
         let hash = sys::fnv1a(id.bytes());
@@ -44,8 +44,9 @@ impl Schedule {
 
     /// Time of the next check, after one that began at `started` and ended at `ended`.
     ///
-    /// Pauses of a new instance count from the end, so that checks that time out do not follow each
-    /// other without a break; steady checks from the beginning, so that slow ones are not rarer.
+    /// A new instance's retries are timed from the end of the check, so that checks that time out
+    /// do not run back to back. Steady checks are timed from the start, so that slow ones are not
+    /// less frequent.
     pub(super) fn due(&mut self, started: Instant, ended: Instant, healthy: bool) -> Instant {
         let pause = self.retry.as_mut().map(Backoff::next_pause);
         if let Some(pause) = pause.filter(|pause| !healthy && *pause < self.interval) {

@@ -1,6 +1,7 @@
 //! Status of the checks, with the evidence of each last result.
 //!
-//! The engine writes it; the API and the metrics read it. No decision depends on it.
+//! The health checker writes this status; the API and the metrics read it. No decision depends on
+//! it.
 
 use std::{borrow::Cow, collections::BTreeMap, time::Duration};
 
@@ -12,7 +13,7 @@ use tokio::time::Instant;
 /// The status of all checks of this host.
 #[derive(Debug, Clone, Default)]
 pub struct Checks {
-    /// By ID of the instance.
+    /// The status of each check, by instance ID.
     pub by_instance: BTreeMap<String, CheckStatus>,
     /// Results by kind of check, since the agent started.
     pub results: BTreeMap<Cow<'static, str>, CheckResults>,
@@ -118,7 +119,7 @@ fn millis<S: Serializer>(duration: &Duration, serializer: S) -> Result<S::Ok, S:
     serializer.serialize_u64(whole_millis(*duration))
 }
 
-/// Duration in milliseconds, as documents show it.
+/// Converts a duration to whole milliseconds, as API responses show it.
 pub(crate) fn whole_millis(duration: Duration) -> u64 {
     u64::try_from(duration.as_millis()).unwrap_or(u64::MAX)
 }
@@ -148,7 +149,7 @@ impl Checks {
         }
     }
 
-    /// Checks by kind and status.
+    /// Counts the checks by kind and status.
     pub fn counts(&self) -> BTreeMap<(&str, Status), u64> {
         let mut counts = BTreeMap::new();
         for check in self.by_instance.values() {

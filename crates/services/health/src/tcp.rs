@@ -1,9 +1,10 @@
 //! TCP checks of published ports: whether a process listens in the container.
 //!
-//! Docker's port proxy accepts a connection before it connects to the container, and closes it if the
-//! container refuses. A server may close connections at once as well, so the check first tests the
-//! container's own address. An address that refuses may belong to another container (remote and rootless
-//! engines use the same subnets): the container has no listener only if both signs agree.
+//! Docker's userland proxy accepts a connection before it connects to the container, and closes it
+//! if the container refuses. A server may also close connections at once, so the check first tests
+//! the container's own address. But that address may belong to another container, as remote and
+//! rootless daemons use the same subnets. So a container only counts as not listening if both signs
+//! agree.
 
 use std::{io, net::SocketAddr, time::Duration};
 
@@ -16,30 +17,31 @@ use tokio::{
 use net::{connector::Deadline, half_open};
 use sys::process::descriptors::is_shortage;
 
-/// Timeout for a connection to the container; the bridge of a local engine takes microseconds.
+/// Timeout for connecting to the container. Over a local Docker bridge, that takes microseconds.
 const CONNECT_TIMEOUT: Duration = Duration::from_millis(500);
 /// Timeout for the port proxy to close a connection that the container refused.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The listener in a container.
+/// Whether a process listens inside a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ListenerState {
     /// The container accepts connections.
     Present,
     /// No process listens at this endpoint.
     Absent(SocketAddr),
-    /// The container cannot be reached from here, for this reason.
+    /// The container cannot be reached from this host, for this reason.
     Unreached(String),
 }
 
-/// Looks for the listener of a container with these endpoints behind `published`, a port that accepts
-/// connections. Without it, the refusal of the container is enough.
+/// Checks whether a container listens on any of `endpoints`. `published` is its published port,
+/// known to accept connections, and is used to confirm a refusal. If it is `None`, the refusal
+/// alone is enough.
 ///
-/// `is_foreign` is kept from one check to the next: whether another container has the endpoints. It spares the
-/// server behind the port a connection without a request for each check.
+/// `is_foreign` caches between checks that the endpoints belong to another container. This spares
+/// the server behind the published port an empty connection on every check.
 ///
 /// # Errors
-/// When this host lacks file descriptors; the container's state is unknown then.
+/// Fails if this host is out of file descriptors. The container's state is then unknown.
 pub(super) async fn listener(
     published: Option<SocketAddr>,
     endpoints: &[SocketAddr],
@@ -136,7 +138,7 @@ mod tests {
             () = serve => unreachable!("the server never returns"),
         };
         assert_eq!(states[0], states[1]);
-        // The server behind the port gets no connection for each check.
+        // The server behind the port is not connected to on every check.
         assert_eq!(accepted.len(), usize::from(is_foreign));
         states[0].clone()
     }

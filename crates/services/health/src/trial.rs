@@ -1,8 +1,10 @@
-//! Trial of the default check: whether the port of an instance without a check of its own keeps the HTTP request.
+//! Decides whether an instance without a configured check keeps the default HTTP check or falls
+//! back to TCP.
 //!
-//! Other servers take a request for an attack: MariaDB locks the host out, and Redis logs a warning. Their ports get the
-//! `Tcp` check, which no server notices. Known ports get it at once (`check::port`), others after one response. A trial
-//! ends with the first result that decides it, so an HTTP service that breaks later stays unhealthy.
+//! Non-HTTP servers may treat an HTTP request as an attack: MariaDB locks the host out, and Redis
+//! logs a warning. Their ports get the `Tcp` check, which no server notices. Well-known ports get
+//! it at once (`check::port`), others after one response. The first conclusive result ends the
+//! trial, so an HTTP service that breaks later stays unhealthy.
 
 use std::time::Duration;
 
@@ -15,7 +17,7 @@ use super::{
 
 type ProbeResult = Result<ProbeSuccess, ProbeFailure>;
 
-/// The check for a port, as far as a result shows it.
+/// Which check suits a port, according to one result.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Verdict {
     Undecided,
@@ -31,8 +33,8 @@ impl Trial {
         request: &Check,
         limit: Duration,
     ) -> (Verdict, ProbeResult) {
-        // Docker's port proxy closes the connections to a program that is still starting, as PostgreSQL does after a
-        // request.
+        // Test TCP first: Docker's userland proxy closes connections while the server is still
+        // starting, just as PostgreSQL does after an HTTP request.
         if self.is_unlabelled
             && let Err(failure) = probe.run(&self.fallback, limit).await
         {
@@ -45,15 +47,16 @@ impl Trial {
         }
     }
 
-    /// A service loses the request only on proof, since the fallback would send clients to a broken HTTP server. An
-    /// unlabelled container has no clients, and keeps it only if it passes.
+    /// A service only falls back to TCP on proof that it does not speak HTTP, since a TCP check
+    /// would send clients to a broken HTTP server. An unlabelled container has no clients, and only
+    /// keeps the HTTP check if that passes.
     fn verdict(&self, result: &ProbeResult) -> Verdict {
         match result {
             Ok(_) => Verdict::Request,
             Err(failure) if failure.is_shortage() => Verdict::Undecided,
             Err(ProbeFailure::Http(HttpError::OtherProtocol { .. })) => Verdict::Fallback,
             Err(ProbeFailure::Status { .. }) if !self.is_unlabelled => Verdict::Request,
-            // It may be starting.
+            // The server may still be starting.
             Err(ProbeFailure::Status { status: 500.., .. }) => Verdict::Undecided,
             Err(_) if self.is_unlabelled => Verdict::Fallback,
             Err(_) => Verdict::Undecided,

@@ -12,7 +12,7 @@ use sys::programs::shell_words;
 
 use super::{Check, GrpcTarget, HEADER, port};
 
-/// A URL, which must be one that can be requested.
+/// Builds an `HttpGet` check, validating the URL.
 pub(super) fn http_get(url: String, headers: HeaderMap) -> Result<Check, String> {
     if url.trim().is_empty() {
         return Err("HttpGet needs a URL as its argument (HealthCheckArgs)".to_owned());
@@ -55,7 +55,7 @@ pub(super) fn headers(instance: &Instance, notices: &mut Vec<Remark>) -> HeaderM
     headers
 }
 
-/// A command line.
+/// Builds an `External` check from a command line.
 pub(super) fn external(line: &str) -> Result<Check, String> {
     match shell_words::split(line) {
         Ok(words) if words.is_empty() => {
@@ -69,7 +69,7 @@ pub(super) fn external(line: &str) -> Result<Check, String> {
     }
 }
 
-/// `host:port`, or `tcp://host:port`.
+/// Builds a `Tcp` check from `host:port` or `tcp://host:port`.
 pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
     let authority = text.strip_prefix("tcp://").unwrap_or(text);
     let address = Address::parse(authority).map_err(|error| {
@@ -85,8 +85,8 @@ pub(super) fn tcp(text: &str, instance: &Instance) -> Result<Check, String> {
     })
 }
 
-/// The default check in a project; `None` for an instance without a declared TCP port. A worker may open a port
-/// for a moment, and has not failed when it closes it.
+/// Builds the default check for a project's instance; `None` if it declares no TCP port. A worker
+/// may open a port briefly, and has not failed when it closes it.
 pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
     let ports = instance.service.port_list().iter();
     let ports = ports.filter(|port| port.is_private() && port.protocol() == Some(Protocol::Tcp));
@@ -102,8 +102,8 @@ pub(super) fn any_tcp(instance: &Instance) -> Option<Check> {
     Some(Check::AnyTcp { first, others })
 }
 
-/// `host:port/service` with `grpc://` or `http://` before it, with `grpcs://` or `https://` for TLS,
-/// or with nothing; the service may be left out.
+/// Builds a `Grpc` check from `[scheme://]host:port[/service]`. The scheme is `grpc` or `http`, or
+/// `grpcs` or `https` for TLS.
 pub(super) fn grpc(text: &str) -> Result<Check, String> {
     let fail = |error: String| {
         let error = shown_reason(text, error);
@@ -130,7 +130,7 @@ pub(super) fn grpc(text: &str) -> Result<Check, String> {
     })
 }
 
-/// The result of the engine's own check.
+/// Builds a check that uses the result of Docker's own health check.
 pub(super) fn docker(instance: &Instance) -> Result<Check, String> {
     let health = instance.engine_health.clone().ok_or(
         "Docker uses the HEALTHCHECK of the container's image, but this instance has none; add one \
@@ -139,7 +139,7 @@ pub(super) fn docker(instance: &Instance) -> Result<Check, String> {
     Ok(Check::Docker { health })
 }
 
-/// The readiness of a pod.
+/// Builds a check that uses a pod's readiness.
 pub(super) fn kubernetes(instance: &Instance) -> Result<Check, String> {
     let readiness = instance.engine_health.clone().ok_or(
         "Kubernetes uses the readiness of a pod, but this instance is not a pod; use HttpGet, Tcp \

@@ -26,8 +26,8 @@ const NOT_HTTP: [u16; 34] = [
     514, 2003, 5044, 24224, // syslog, Graphite, Beats, Fluentd: they would store the request
 ];
 
-/// Host and port of the instance's [`default_port`]. A port without an address of its own is checked at
-/// `advertise_ip`. A container with all published ports left out is checked at its own address.
+/// Returns `host:port` for the instance's [`default_port`]. A port without an address is checked at
+/// `advertise_ip`. If none of a container's published ports is announced, its own address is used.
 pub(super) fn default_authority(instance: &Instance, advertise_ip: IpAddr) -> Option<String> {
     let port = default_port(instance);
     let mut endpoints = instance.bindings.iter().flat_map(Binding::endpoints);
@@ -59,8 +59,8 @@ pub(super) fn default_port(instance: &Instance) -> Option<&Port> {
     tcp.min_by_key(|port| (port.is_private(), port.service_port == 0, order(port)))
 }
 
-/// Whether an instance without a check of its own gets none, as its public ports are those of UDP. A failing request to a
-/// private port would take them out of service.
+/// Whether an instance gets no default check because all its public ports are UDP. A failing check
+/// of a private port would take those out of service.
 pub(super) fn is_unchecked(instance: &Instance) -> bool {
     let ports = instance.service.port_list();
     ports.iter().any(|port| !port.is_private())
@@ -112,7 +112,7 @@ pub(super) fn container_endpoints(
     let mut bindings = instance.bindings.iter();
     let binding = bindings.find(|binding| match ip {
         Some(ip) => binding.accepts(ip, address.port),
-        // A name, which is resolved for each check.
+        // The host is a DNS name, resolved at check time, so match on the port alone.
         None => binding.port == address.port,
     })?;
     let endpoints: Vec<SocketAddr> = binding.endpoints().collect();
@@ -121,8 +121,8 @@ pub(super) fn container_endpoints(
     (!is_own).then_some(endpoints)
 }
 
-/// The ServicePort of the port with this number in the container or on the host; without one, all
-/// ServicePorts of the protocol.
+/// Returns the ServicePort of the port that has this number in the container or on the host. If
+/// there is none, returns the ServicePorts of the protocol, up to [`REMEDIES_MAX`].
 fn service_ports(instance: &Instance, number: i64, protocol: Protocol) -> Vec<u16> {
     let ports = instance.service.port_list().iter();
     let offered = ports.filter(|port| port.service_port != 0 && port.protocol() == Some(protocol));
@@ -176,12 +176,12 @@ pub(super) fn missing_port(call: PortCall, instance: &Instance) -> Remark {
     };
     let [wrong, right] =
         [number, (*meant).into()].map(|port| format!("{} {port} ", protocol.as_str()));
-    // A blank follows the number in every call.
+    // Normalise the calls so that a space always follows the number.
     let args = args.replace(&format!("{number}}}}}"), &format!("{number} }}}}"));
     remark.set(ARGS, args.replace(&wrong, &right))
 }
 
-/// A call that works once a port has the ServicePort in it.
+/// Suggests an example template call, and the ServicePort to add so that it works.
 fn first_service_port(call: PortCall, instance: &Instance) -> String {
     let number = SERVICE_PORT_EXAMPLE.into();
     let example = PortCall { number, ..call };

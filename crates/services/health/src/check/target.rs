@@ -1,9 +1,10 @@
-//! Checks that do not ask their instance. Pure.
+//! Detects health checks whose address does not point at their instance. Pure.
 //!
-//! A check runs on the host. Its address is often copied from a place where it means the container: `localhost` from a
-//! HEALTHCHECK, the container's name from a Compose file. Or it is the address that clients use.
+//! A check runs on the host, but its address is often copied from a place where it meant the
+//! container: `localhost` from a HEALTHCHECK, or the container's name from a Compose file. Or it is
+//! the load-balanced address that clients use.
 //!
-//! These findings explain a result, and never decide it. Neither do those of `listening`.
+//! These findings, like those of `listening`, only explain a check's result and never change it.
 
 use std::{net::IpAddr, ops::Range};
 
@@ -14,18 +15,19 @@ use crate::arguments;
 use discovery::{Instance, OwnNetwork, Remark};
 use net::connector::Address;
 
-/// Programs whose URL is requested from the host. Others, such as `docker exec`, may request it from the container.
+/// Commands that request their URL from the host. Others, such as `docker exec`, may request it
+/// from inside the container.
 const HTTP_CLIENTS: [&str; 2] = ["curl", "wget"];
-/// Zones in which the names of services lead to the data plane.
+/// DNS zones in which service names resolve to the proxy.
 const ZONES: [&str; 2] = [".sidecar", ".sidecar.local"];
 
 /// A check whose address is not that of its instance.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Misdirection {
-    /// Its result says nothing about the instance, even if it passes.
+    /// The check's result says nothing about the instance, even if it passes.
     Certain(Remark),
-    /// The owner may have arranged for it, with a name in `/etc/hosts` or a program on the host. It only explains a check
-    /// that gets no answer.
+    /// The address may be intentional, e.g. with an `/etc/hosts` entry or a server on the host.
+    /// This is only shown if the check gets no response.
     Possible(Remark),
 }
 
@@ -65,9 +67,10 @@ pub(super) fn examine(
 }
 
 struct Mistake<'a> {
-    /// What the address is, as the end of a sentence.
+    /// Explains what is wrong with the address. Completes "the health check connects to ADDRESS,
+    /// …".
     reason: &'static str,
-    /// The port that the owner has meant.
+    /// The port that the user probably meant.
     meant: Option<&'a Port>,
     is_certain: bool,
 }
@@ -91,7 +94,7 @@ fn find_mistake<'a>(
     let by_service_port = ports.clone().find(|port| port.service_port == number);
     let by_real_port = ports.clone().find(|port| port.port == number);
     if is_data_plane {
-        // A program of the host that listens at this number on all addresses may answer by itself.
+        // A host process that listens on this port on all addresses may respond directly.
         let may_answer = instance.own_network.is_none() && by_real_port.is_some();
         return (by_service_port.is_some() && !may_answer).then_some(Mistake {
             reason: "the port of its own service, which is routed to any \
@@ -107,12 +110,14 @@ fn find_mistake<'a>(
         .find(|port| inner_port(instance, port) == number);
     let meant = by_inner_port.or(by_service_port).or(by_real_port);
     let is_own_port = meant.is_some() || instance.container_ports.contains(&number);
-    // The options of a command, or the field `Host`, may lead through a reverse proxy on the host.
+    // A command's options or a `Host` header may route the check through a reverse proxy on the
+    // host.
     let mut fields = instance.check.headers.0.keys();
     let is_plain =
         kind != CheckKind::External && !fields.any(|field| field.eq_ignore_ascii_case("host"));
     if network.names.contains(&name) {
-        // Wherever the name leads, the container has no such port.
+        // A ServicePort is wrong whatever the name resolves to, since the container has no such
+        // port.
         let is_service_port = by_service_port.is_some() && by_inner_port.or(by_real_port).is_none();
         return Some(Mistake {
             reason: "but the check runs on the host, and only containers know that name",
@@ -128,7 +133,8 @@ fn find_mistake<'a>(
     })
 }
 
-/// The template for host and port of the instance; `None` if there is none. `number` is the port that the check asks.
+/// Returns the correct `host:port` template for the instance, if there is one. `number` is the port
+/// that the check currently uses.
 fn right_authority(
     mistake: &Mistake<'_>,
     number: u16,
@@ -138,7 +144,8 @@ fn right_authority(
     let ports = instance.service.port_list();
     let (port, number) = match mistake.meant.filter(|port| port.service_port != 0) {
         Some(port) => (port, format!("{{{{ tcp {} }}}}", port.service_port)),
-        // `host` is then the container's address, at which all its ports are open.
+        // With only private ports, `{{ host }}` is the container's address, where all its ports are
+        // reachable.
         None if ports.iter().all(Port::is_private) => (ports.first()?, number.to_string()),
         None => return None,
     };
@@ -147,7 +154,7 @@ fn right_authority(
     let host = if port.is_private() || ip == defaults.advertise_ip {
         "{{ host }}"
     } else if instance.own_network.as_ref().is_some_and(has_ip) {
-        // The next container has another address.
+        // Do not suggest the container's own IP: it changes when the container is recreated.
         return None;
     } else {
         &port.ip
@@ -158,7 +165,7 @@ fn right_authority(
     })
 }
 
-/// The place of host and port in the arguments, and the port if they name none.
+/// Locates `host:port` in the arguments. Returns its byte range and the scheme's default port.
 fn authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
     let (before, rest) = args
         .split_once("://")
@@ -178,7 +185,7 @@ fn authority(kind: CheckKind, args: &str) -> Option<(Range<usize>, u16)> {
             '{' => depth += 1,
             '}' => depth -= 1,
             _ if depth > 0 => {}
-            // Credentials stay as they are, and out of all texts.
+            // Skip credentials, so that they stay unchanged and out of all messages.
             '@' => span.start = offset + at + 1,
             '/' | '?' | '#' | ' ' | '\'' | '"' => {
                 span.end = offset + at;
@@ -208,7 +215,7 @@ mod tests {
     enum Place {
         /// The container `shop` publishes its port 80 at 32768.
         Published,
-        /// It does not publish that port.
+        /// The container does not publish its port 80.
         Private,
         /// A program, or a container in the host's network, listens at 32768.
         Host,
@@ -241,7 +248,8 @@ mod tests {
         instance
     }
 
-    /// `certain` or `possible`, and the new value of the first label that is changed; empty for a check that is right.
+    /// Returns `certain` or `possible`, and the new value of the first edited label; empty if the
+    /// check is correct.
     fn verdict(instance: &Instance) -> String {
         let (host, bind) = ([10, 0, 0, 1].into(), [192, 168, 168, 168].into());
         let defaults = CheckDefaults::new(host, bind, "", Duration::ZERO, Duration::ZERO);

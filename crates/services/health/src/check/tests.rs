@@ -1,4 +1,4 @@
-//! Checks and notices for the settings that owners write.
+//! Tests of the checks and notices that result from users' settings.
 
 use std::time::Duration;
 

@@ -11,7 +11,7 @@ use discovery::wall_clock;
 /// Maximum length of an instance's output that is shown, in bytes.
 const SHOWN_BYTES_MAX: usize = 1024;
 
-/// Evidence of one result, with the known reason for a failure.
+/// Builds the operator-facing record of a check result, including the known cause of a failure.
 pub(super) fn evidence(outcome: &CheckOutcome, plan: &CheckPlan, now: Instant) -> CheckEvidence {
     let has_answered = outcome.result.as_ref().is_err_and(ProbeFailure::is_answer);
     let (summary, output) = match (&outcome.result, plan.cause(has_answered)) {

@@ -1,4 +1,4 @@
-//! Start of the check of an instance, and the results that outlast a change of that instance.
+//! Starts or restarts an instance's check, and carries results over when the instance changes.
 
 use std::time::Duration;
 
@@ -25,12 +25,13 @@ use crate::{
 /// Time in which a new container may fail its checks without a line in the log.
 pub(super) const START_PERIOD: Duration = Duration::from_secs(30);
 
-/// The part of a [`MonitoredInstance`] that its next version takes over, besides the state of the check.
+/// The parts of a [`MonitoredInstance`], besides the check state, that are carried over when the
+/// instance changes.
 #[derive(Default)]
 struct Kept {
     last: Option<CheckEvidence>,
     findings: Findings,
-    /// With a new one, the log would show each lasting problem end and begin again.
+    /// Kept because a new reporter would log each ongoing problem as resolved and raised again.
     reporter: Reporter,
     starting_until: Option<Instant>,
     fault: Option<Fault>,
@@ -83,7 +84,7 @@ impl<P: Probe> HealthChecker<P> {
 
     fn plan(&self, instance: &Instance, previous: Option<&MonitoredInstance>) -> CheckPlan {
         let mut plan = self.nat.plan(instance, &self.defaults);
-        // A port that has shown to need the fallback gets no second request.
+        // If the port already needed the TCP fallback, do not send it another HTTP request.
         if let (Some(trial), Some(previous)) = (&plan.trial, previous)
             && trial.fallback == previous.plan.check
             && previous.plan.default.is_some()
@@ -127,7 +128,7 @@ impl<P: Probe> HealthChecker<P> {
         self.generation += 1;
         let container = listening::Container::of(&instance).filter(|_| plan.crash().is_none());
         let (fault, examination) = match container {
-            // Its source knows the sockets, so there is nothing to examine.
+            // Discovery already knows a project container's sockets, so no examination is needed.
             Some(container) if instance.service.traits.is_in_project() => {
                 (container.fault_in_project(&plan.sockets), None)
             }
@@ -186,7 +187,7 @@ impl<P: Probe> HealthChecker<P> {
     fn inherited_state(&self, predecessor: Option<&str>) -> CheckState {
         let former = predecessor.and_then(|id| self.monitored.get(id));
         let mut state = former.map_or_else(CheckState::new, |former| former.state.clone());
-        // The falls of the predecessor may be the reason for the change.
+        // Forget the predecessor's flapping: the change may be the fix for it.
         state.clear_penalty();
         state
     }
@@ -208,7 +209,8 @@ impl<P: Probe> HealthChecker<P> {
 }
 
 impl MonitoredInstance {
-    /// Takes the facts of an instance that do not concern its check. Returns an update if the catalog needs one of them.
+    /// Applies changes to an instance that do not affect its check. Returns an update if the
+    /// catalog needs one.
     fn follow(&mut self, instance: Instance) -> Option<LocalUpdate> {
         let container_names = instance.container_names();
         let differs =
@@ -222,7 +224,7 @@ impl MonitoredInstance {
         update
     }
 
-    /// Aborts its tasks, before those of the `next` plan start.
+    /// Aborts the instance's tasks, and returns the state to carry over to the `next` plan.
     fn end(self, next: &CheckPlan) -> Kept {
         Kept {
             last: self.last,

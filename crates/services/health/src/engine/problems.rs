@@ -1,4 +1,4 @@
-//! Problems of an instance's check: mistakes in its settings, and failures.
+//! Reports the problems of an instance's check: configuration errors and failures.
 
 use catalog::Status;
 use discovery::Remark;
@@ -8,8 +8,9 @@ use super::MonitoredInstance;
 use crate::{check::Check, flap_damping::RULE};
 
 impl MonitoredInstance {
-    /// Registers its problems. The source reports crashes, restart loops and unreachable ports, which explain all else.
-    /// An unlabelled container has none.
+    /// Registers the instance's problems. None are registered for an unlabelled container, or if
+    /// the source already reports a crash, a restart loop or unreachable ports, which explain
+    /// everything else.
     pub(super) fn report(&mut self) {
         let lacks_port =
             self.guidance.is_unreachable && matches!(self.plan.check, Check::Unusable { .. });
@@ -36,7 +37,8 @@ impl MonitoredInstance {
             .set(self.mistakes().into_iter().chain(lasting));
     }
 
-    /// Whether its failure is expected to end by itself. The engine has a start period for its own check.
+    /// Whether the instance is in its start period, in which failures are expected. Docker has its
+    /// own start period for its checks.
     fn is_starting(&self) -> bool {
         self.starting_until.is_some() && !self.plan.check.is_constant()
     }
@@ -60,7 +62,8 @@ impl MonitoredInstance {
         }
         let mut problem = self.warning(" has an invalid health check");
         problem.what = format!("{}: {}", self.title(), texts.join("; "));
-        // A check may be unusable only because of a wrong label of its port.
+        // An unusable check may be caused by a wrong port label, so include the source's fix then
+        // too.
         let is_unusable = matches!(self.plan.check, Check::Unusable { .. });
         let has_edits = self.notices().any(|notice| !notice.edits.is_empty());
         Some(if has_edits || is_unusable {
@@ -70,7 +73,8 @@ impl MonitoredInstance {
         })
     }
 
-    /// `what` is the same while the instance fails or is held back, so that flapping is one problem.
+    /// Describes an unhealthy instance as a problem. Its `what` is the same whether the instance is
+    /// failing or damped, so that flapping counts as one problem.
     fn failure(&self) -> Option<Problem> {
         let last = self
             .last
@@ -101,7 +105,8 @@ impl MonitoredInstance {
         let problem = problem.because(&cause);
         let has_answered = self.findings.has_answered;
         let is_explained = plan.cause(has_answered).is_some();
-        // Docker's port proxy accepts connections for a container that refuses them, which looks like an answer.
+        // Docker's userland proxy accepts connections for a container that refuses them, which
+        // looks like a response.
         if let Some(fault) = &self.fault
             && (fault.is_certain || (!has_answered && plan.check.connects()))
             && !is_explained
@@ -126,7 +131,7 @@ impl MonitoredInstance {
         }
         let id = shell_word(&self.service.id);
         Some(match &plan.check {
-            // Its notice is the problem.
+            // An unusable check is already reported through its notice.
             Check::Unusable { .. } => return None,
             _ if is_explained => self.corrected(problem),
             Check::HttpGet { .. } if has_answered || self.guidance.inspection.is_empty() => {
@@ -152,14 +157,15 @@ impl MonitoredInstance {
         format!("instance {id} of service {name:?}")
     }
 
-    /// The start of each problem. Every reader sees the constant `fault`, and only operators see all later additions.
+    /// Creates the base warning for this instance. The constant `fault` is public; everything added
+    /// later is visible only to operators.
     fn warning(&self, fault: &'static str) -> Problem {
         let what = self.title() + fault;
         let problem = Problem::warning("check", &what).about(&self.service.id);
         problem.confidential(&what)
     }
 
-    /// Adds the source's correction of the instance.
+    /// Adds the remedy and fix command that the discovery source suggests.
     fn corrected(&self, problem: Problem) -> Problem {
         problem
             .fix(&self.guidance.remedy)

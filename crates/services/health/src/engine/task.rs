@@ -1,4 +1,5 @@
-//! The task of one instance: the first check at once, then by its schedule. It ends when no result can change.
+//! The task that checks one instance: immediately, then on a schedule. It exits once no result can
+//! change.
 
 use std::time::Duration;
 
@@ -17,7 +18,7 @@ use crate::{
     trial::Verdict,
 };
 
-/// First and longest pause between tests of named ports that are not open yet.
+/// Initial and maximum backoff between tests of named ports that are not open yet.
 const PORT_PAUSE_FIRST: Duration = Duration::from_millis(100);
 const PORT_PAUSE_MAX: Duration = Duration::from_secs(3);
 
@@ -38,7 +39,7 @@ pub(super) struct CheckOutcome {
     pub(super) generation: u64,
     pub(super) result: Result<ProbeSuccess, ProbeFailure>,
     pub(super) took: Duration,
-    /// Whether the fallback of the plan's trial has replaced its check with this run.
+    /// Whether this run switched the default HTTP check to its TCP fallback.
     pub(super) has_fallen_back: bool,
 }
 
@@ -72,7 +73,8 @@ impl<P: Probe> CheckTask<P> {
                 check_at = (!check.is_constant()).then_some(due);
                 outcome = Some(TaskReport::Checked(Box::new(checked)));
             }
-            // Tested after the check and reported before it, so that a client that has waited for health is not refused.
+            // Test the ports after the check but report them before it, so that a client that
+            // waited for health is not refused.
             let refusing = self.ports.test(&mut self.probe).await;
             let refusing = refusing.map(|ports| TaskReport::Refusing {
                 id: self.id.clone(),

@@ -1,4 +1,4 @@
-//! Tests of the engine with paused time and checks that the tests answer, and once with real
+//! Tests of the health checker with paused time and manually completed checks, and once with real
 //! checks.
 
 mod default_check;
@@ -106,7 +106,7 @@ enum Probes {
 }
 
 impl Engine {
-    /// An engine whose checks the test answers.
+    /// Starts a checker whose checks the test completes manually.
     fn new() -> Self {
         Self::start(config(), Probes::Manual)
     }
@@ -176,7 +176,7 @@ impl Engine {
         assert_eq!(self.update().await, format!("{id} Unknown unchecked 32768"));
     }
 
-    /// Finds an instance and answers its first check.
+    /// Discovers an instance and passes its first check.
     async fn alive(&mut self, id: &str) {
         self.discover(&http(id)).await;
         self.call().await.pass();
@@ -460,7 +460,7 @@ fn spec(interval: &str, rise: &str, fall: &str) -> Instance {
 }
 
 impl Engine {
-    /// Answers the next checks: `+` passes, `-` fails.
+    /// Completes the next checks: `+` passes, `-` fails.
     async fn play(&mut self, results: &str) {
         for result in results.chars() {
             let call = self.call().await;
@@ -732,7 +732,7 @@ async fn docker_check_follows_engine_events() {
         assert_eq!(check["last"]["output"], "check output");
         assert_eq!([&check["interval_ms"], &check["in_a_row"]], [0, 1]);
     }
-    // After a restart the engine's check has no result yet.
+    // After a restart, Docker's health check has no result yet.
     engine.apply(&docker(None)).await;
     assert_eq!(engine.update().await, "a Alive checked 32768");
 }

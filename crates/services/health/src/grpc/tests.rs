@@ -1,5 +1,5 @@
 //! Tests of the gRPC check against scripted servers on the loopback interface: valid ones, broken
-//! ones, and ones that never answer.
+//! ones, and ones that never respond.
 
 use std::{convert::Infallible, net::Ipv4Addr, time::Duration};
 
@@ -15,7 +15,7 @@ use super::*;
 use net::test_tls;
 use net::{connector::Address, resolver::Resolver};
 
-/// Far more than any answer here takes; only a failing test reaches it.
+/// A timeout far above what any response takes; only a failing test reaches it.
 const AMPLE: Duration = Duration::from_secs(30);
 
 /// Response of a server: status, headers, data frames, trailers.

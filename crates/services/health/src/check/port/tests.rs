@@ -207,17 +207,17 @@ fn private_port_does_not_change_the_default_check() {
 #[test]
 fn default_check_of_a_known_port_is_tcp() {
     let kind = |instance: &Instance| planned(instance).kind.as_str();
-    // The number in the container counts.
+    // The port number inside the container decides.
     let mut database = container(&[("", 8080, 3306, 0)], None, "");
     assert_eq!(planned(&database).check.to_string(), "10.20.0.11:8080");
     assert_eq!(kind(&container(&[("", 3306, 80, 0)], None, "")), "HttpGet");
     let mut private = with_private(container(&[], None, ""));
     private.service.ports.as_mut().unwrap()[0].port = 5432;
     assert_eq!(kind(&private), "Tcp");
-    // A header field asks for a request.
+    // Configuring a header forces an HTTP check.
     database.check.headers.0.insert("Host".into(), "db".into());
     assert_eq!(kind(&database), "HttpGet");
-    // Another port counts only without labels.
+    // Other exposed ports only count for an unlabelled container.
     let mut moved = container(&[("", 3307, 3307, 0)], None, "");
     moved.container_ports = [3306, 3307].into();
     assert_eq!(kind(&moved), "HttpGet");

@@ -11,7 +11,7 @@ fn without_check(is_unlabelled: bool) -> Instance {
     }
 }
 
-/// Answers the checks by a script, such as `tcp:ok get:404`, and asserts their kinds.
+/// Completes the checks according to a script, such as `tcp:ok get:404`, and asserts their kinds.
 async fn play(engine: &mut Engine, script: &str) {
     for step in script.split(' ') {
         let (kind, answer) = step.split_once(':').unwrap();
