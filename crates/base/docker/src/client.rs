@@ -1,7 +1,9 @@
-//! The client, and its requests that only read. Each has a limit for every wait and every body.
+//! The Docker API client and its read-only requests. Every wait has a timeout and every body a size
+//! limit.
 //!
-//! After [`DockerClient::negotiate`], paths contain the API version that the engine reports, since it always accepts its own. A
-//! path without a version means the same one. Sources: the Docker Engine API reference, and the answers of engine 20.10.
+//! After [`DockerClient::negotiate`], paths contain the API version that the daemon reports, since
+//! it always accepts its own. An unversioned path means the same version. Sources: the Docker
+//! Engine API reference, and the responses of Docker 20.10.
 
 mod changes;
 #[cfg(test)]
@@ -38,9 +40,10 @@ use crate::{
     },
 };
 
-/// Timeout for a connection and the head of an answer, and for each next part of a listing.
+/// Timeout for connecting and receiving the response headers, and for each further chunk of a
+/// listing.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(10);
-/// Timeout for past events. An engine whose clock is behind would wait for future ones.
+/// Timeout for fetching past events. A daemon whose clock is behind would wait for future ones.
 const PAST_EVENTS_TIMEOUT: Duration = Duration::from_secs(1);
 /// The events that describe a run of a container. `died` is Podman's name for `die`.
 const RUN_EVENTS: [&str; 5] = ["start", "kill", "oom", "die", "died"];
@@ -49,7 +52,7 @@ const LISTING_BYTES_MAX: usize = 64 << 20;
 /// Maximum sizes of an event, and of the description of one container. Both hold the container's labels.
 const EVENT_BYTES_MAX: usize = 4 << 20;
 const INSPECTED_BYTES_MAX: usize = 8 << 20;
-/// Maximum size of the description of the engine, which has a few kilobytes.
+/// Maximum size of the `/info` response, which is usually a few kilobytes.
 const INFO_BYTES_MAX: usize = 1 << 20;
 /// Maximum size of the last lines of a log.
 const LOG_BYTES_MAX: usize = 8 << 20;
@@ -59,7 +62,7 @@ const NANOS: i64 = 1_000_000_000;
 /// Pings the engine at `endpoint`, and returns the API version that it reports.
 ///
 /// # Errors
-/// When the engine does not answer the ping successfully within `timeout`.
+/// Fails if the daemon does not respond successfully to the ping within `timeout`.
 pub async fn ping_engine(
     endpoint: &EngineEndpoint,
     resolver: &Resolver,
@@ -72,11 +75,11 @@ pub async fn ping_engine(
     Ok(client.get("/_ping").await?.version())
 }
 
-/// Client for one engine.
+/// A client for one Docker or Podman daemon.
 #[derive(Debug, Clone)]
 pub struct DockerClient {
     transport: Transport,
-    /// `/v1.41`, or empty.
+    /// The API version prefix of paths, such as `/v1.41`, or empty.
     version_prefix: String,
     /// Name and version of the engine, as last reported.
     software: Option<String>,
@@ -97,7 +100,8 @@ impl DockerClient {
         Self::with(Transport::Socket { endpoint, resolver }, RESPONSE_TIMEOUT)
     }
 
-    /// A client for the engine that the user's `docker` reaches. Its first request starts that program; clones share it.
+    /// Creates a client that connects through the user's `docker` CLI. The first request starts
+    /// that process; clones share it.
     pub fn of_command_line(timeout: Duration) -> Self {
         Self::with(Transport::CommandLine(Arc::default()), timeout)
     }
@@ -122,7 +126,7 @@ impl DockerClient {
                 self.software = response.software();
                 response.version()
             }
-            // A filter in front of the socket may refuse pings and allow other requests.
+            // A Docker socket proxy may deny pings but allow other requests.
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => None,
             Err(error) => return Err(error),
         };
@@ -131,8 +135,8 @@ impl DockerClient {
         Ok(())
     }
 
-    /// Whether one number of a published port serves IPv4 and IPv6. Docker 20.10, with version 1.41 of the API,
-    /// gave each family a binding of its own.
+    /// Whether a published port number covers both IPv4 and IPv6. Since Docker 20.10 (API 1.41),
+    /// each family has its own binding.
     pub fn binds_both_families(&self) -> bool {
         let minor = self.version_prefix.strip_prefix("/v1.");
         let minor = minor.and_then(|minor| minor.parse::<u16>().ok());
@@ -149,8 +153,8 @@ impl DockerClient {
         !self.software().starts_with("Libpod")
     }
 
-    /// Whether a new process of the engine ends the running containers and starts them with new ports, as Docker does
-    /// without `live-restore`.
+    /// Whether a restarted daemon stops the running containers and starts them with new ports, as
+    /// Docker does without `live-restore`.
     pub fn renews_ports(&self) -> bool {
         self.renews_ports
     }
@@ -168,7 +172,8 @@ impl DockerClient {
         self.is_local
     }
 
-    /// Reads the engine's settings. The known ones stay if a filter in front of the socket refuses this.
+    /// Fetches the daemon's settings. Keeps the known ones if a Docker socket proxy denies the
+    /// request.
     pub async fn read_settings(&mut self) -> Result<(), EngineError> {
         let info = match self.info().await {
             Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => return Ok(()),
@@ -179,7 +184,7 @@ impl DockerClient {
         Ok(())
     }
 
-    /// The engine's description of itself.
+    /// Fetches the daemon's `/info`.
     pub async fn info(&self) -> Result<Info, EngineError> {
         let response = self.get(&format!("{}/info", self.version_prefix)).await?;
         let software = response.software();
@@ -200,7 +205,7 @@ impl DockerClient {
         Ok(listing)
     }
 
-    /// The container with this full ID, if it runs; nothing else.
+    /// Lists only the container with this full ID. The listing is empty if it is not running.
     pub async fn list_one(&mut self, id: &str) -> Result<Listing, EngineError> {
         let path = format!("/containers/json?{}", query(&[Filter::Id(id)]));
         let mut listing = self.listing(&path).await?;
@@ -218,8 +223,8 @@ impl DockerClient {
         Ok(types::listing(&self.fetch(&path, LISTING_BYTES_MAX).await?)?.containers)
     }
 
-    /// Container events from now on, and since `since` as far as the engine remembers: nanoseconds since the epoch by
-    /// its clock.
+    /// Subscribes to container events. With `since` (Unix nanoseconds by the daemon's clock), also
+    /// replays past events as far as the daemon still has them.
     pub async fn events(&self, since: Option<i64>) -> Result<EventStream, EngineError> {
         const FILTER: &str = r#"{"type":["container","network","daemon","volume"],"event":["reload","create","start","die","died","stop","kill","destroy","remove","pause","unpause","rename","oom","health_status","connect","disconnect"]}"#;
         self.events_of(FILTER, since).await
@@ -231,7 +236,7 @@ impl DockerClient {
         self.events_of(FILTER, None).await
     }
 
-    /// Events of containers with this label that are created, start or end from now on.
+    /// Subscribes to the create, start, exit and remove events of containers with this label.
     pub async fn events_of_labelled(&self, label: &str) -> Result<EventStream, EngineError> {
         let actions = [
             "create", "start", "die", "died", "stop", "destroy", "remove",
@@ -287,22 +292,23 @@ impl DockerClient {
         Ok(EventStream { response, lines })
     }
 
-    /// Checks that the engine still answers.
+    /// Checks that the daemon still responds.
     pub async fn ping(&self, limit: Duration) -> Result<(), EngineError> {
         match within(limit, self.get("/_ping")).await {
-            // A filter in front of the socket may refuse pings; its answer counts as well.
+            // A Docker socket proxy may deny pings, but that still counts as a response.
             Ok(_) | Err(EngineError::Status { .. } | EngineError::NotFound { .. }) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// The description of a container, running or not.
+    /// Inspects a container, running or not.
     pub async fn describe(&self, id: &str) -> Result<Description, EngineError> {
         self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
             .await
     }
 
-    /// The same for all that pass these filters, the newest first. One that is removed meanwhile is left out.
+    /// Inspects all containers that match these filters, newest first. Containers that are removed
+    /// in the meantime are left out.
     pub async fn describe_all(
         &self,
         filters: &[Filter<'_>],
@@ -319,25 +325,26 @@ impl DockerClient {
         Ok(descriptions)
     }
 
-    /// The part of a container's description that an agent keeps.
+    /// Inspects a container, and returns only the fields that the agent keeps.
     pub async fn inspect(&self, id: &str) -> Result<Inspected, EngineError> {
         self.describe(id).await.map(Inspected::from)
     }
 
-    /// The same where a failure is expected at times, for example for a container that was just removed.
+    /// Like [`Self::inspect`], but only logs errors. For callers that expect occasional failures,
+    /// e.g. for a container that was just removed.
     pub async fn try_inspect(&self, id: &str) -> Option<Inspected> {
         let container = short_id(id);
         let log = |error| tracing::debug!(container, %error, "cannot inspect a container");
         self.inspect(id).await.map_err(log).ok()
     }
 
-    /// The whole description of a container, for a copy of its settings.
+    /// Returns a container's complete inspection as raw JSON, for copying its settings.
     pub async fn document(&self, id: &str) -> Result<Value, EngineError> {
         self.json(&container_path(id, "/json"), INSPECTED_BYTES_MAX)
             .await
     }
 
-    /// The same, and that of its image.
+    /// Returns the raw inspections of a container and of its image.
     pub async fn document_with_image(&self, id: &str) -> Result<(Value, Value), EngineError> {
         let container = self.document(id).await?;
         let path = image_path(container["Image"].as_str().unwrap_or_default(), "/json");
@@ -414,7 +421,7 @@ impl DockerClient {
         Ok(serde_json::from_slice(&self.fetch(path, bytes_max).await?)?)
     }
 
-    /// The body for a path below the API's version.
+    /// GETs a path under the API version prefix, and returns the response body.
     async fn fetch(&self, path: &str, bytes_max: usize) -> Result<Bytes, EngineError> {
         let response = self.get(&format!("{}{path}", self.version_prefix)).await?;
         response.whole(bytes_max).await
@@ -432,8 +439,8 @@ impl DockerClient {
         Ok(listing)
     }
 
-    /// The image reference with which a container was created. Listings have an ID in its place once the tag belongs to a
-    /// newer image.
+    /// Returns the image reference with which a container was created. Listings show the image ID
+    /// instead once the tag has moved to a newer image.
     async fn image_reference(&mut self, id: &str) -> Option<String> {
         if !self.images.contains_key(id) {
             let image = self.try_inspect(id).await?.image?;
@@ -442,7 +449,7 @@ impl DockerClient {
         self.images.get(id).cloned()
     }
 
-    /// Returns the head of a successful answer.
+    /// Sends a GET, and returns a successful response whose body is still unread.
     async fn get(&self, path: &str) -> Result<Response, EngineError> {
         self.transport
             .send(Method::GET, path, Content::None, self.timeout)
@@ -476,7 +483,8 @@ impl EventStream {
     }
 }
 
-/// A condition for the entries of a list. All labels have to match, and one condition of each other kind.
+/// A filter for list requests. All `Label` filters must match, and at least one filter of each
+/// other kind.
 #[derive(Debug, Clone, Copy)]
 pub enum Filter<'a> {
     /// The beginning of a container's ID.

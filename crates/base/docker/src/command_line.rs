@@ -1,7 +1,9 @@
-//! Connections through `docker system dial-stdio`, which finds the engine as the user's own commands do.
+//! Connections through `docker system dial-stdio`, which finds the daemon the same way as the
+//! user's own commands.
 //!
-//! Each connection is a process, so it is kept for a later request. A request beside another one gets its own, and never waits
-//! for a slow `stop`. A request that is cancelled ends its connection, so no later one reads its answer.
+//! Each connection is a process, so it is pooled for later requests. Concurrent requests get
+//! separate connections, and so never wait for a slow `stop`. A cancelled request closes its
+//! connection, so that no later request reads its response.
 
 use std::{
     io,
@@ -26,14 +28,14 @@ use crate::error::EngineError;
 
 /// Value of the `Host` header, which the engine ignores.
 pub(crate) const AUTHORITY: &str = "docker";
-/// Time for a kept connection to answer a ping, and for `docker` to say why it has failed.
+/// Timeout for a pooled connection to respond to a ping, and for `docker` to report why it failed.
 const CHECK_TIMEOUT: Duration = Duration::from_secs(10);
-/// Maximum size of the answer to a ping.
+/// Maximum size of the response to a ping.
 const PING_BYTES_MAX: usize = 64 << 10;
-/// Maximum number of kept connections: one for each service that is replaced at a time.
+/// Maximum number of pooled connections: one for each service that is replaced concurrently.
 const IDLE_MAX: usize = 16;
 
-/// The program `docker`, and the connections that it keeps open.
+/// The `docker` command, and its pool of idle connections.
 #[derive(Debug)]
 pub(crate) struct CommandLine {
     program: Vec<&'static str>,
@@ -43,11 +45,12 @@ pub(crate) struct CommandLine {
 #[derive(Debug)]
 struct Connection {
     http: HttpConnection,
-    /// Killed when it is dropped. If this process is killed, it ends with its input.
+    /// The `dial-stdio` process. Killed on drop; if our own process is killed, it exits when its
+    /// stdin closes.
     process: Child,
 }
 
-/// A connection on which an answer arrives.
+/// A connection checked out of the pool while a response is being read.
 #[derive(Debug)]
 pub(crate) struct Lease {
     connection: Box<Connection>,
@@ -68,7 +71,7 @@ impl CommandLine {
         }
     }
 
-    /// Sends a request, and waits for the head of its answer.
+    /// Sends a request, and waits for the response headers.
     pub(crate) async fn send(
         self: &Arc<Self>,
         request: Request<Full<Bytes>>,
@@ -87,8 +90,9 @@ impl CommandLine {
         }
     }
 
-    /// Returns a kept connection. Podman and filters close idle ones. A read is then sent again on a new one, but a request that
-    /// changes something cannot be repeated, so a ping goes ahead of it.
+    /// Takes a usable connection from the pool. Podman and socket proxies close idle connections. A
+    /// read can be retried on a new one, but a mutating request cannot, so the connection is pinged
+    /// first.
     async fn take_idle(&self, method: &Method) -> Option<Connection> {
         let mut connection = lock(&self.idle).pop()?;
         let check = async {
@@ -115,7 +119,8 @@ impl CommandLine {
         let cannot_run =
             |error: io::Error| EngineError::CommandLine(format!("cannot run docker: {error}"));
         let mut command = self.command(&["system", "dial-stdio"]);
-        // Ctrl-C in a terminal must not reach it: the caller may have a step to finish, and to undo.
+        // Keep a terminal's Ctrl-C from reaching the process: the caller may still have to finish
+        // or undo a step.
         command.process_group(0);
         let mut process = command.spawn().map_err(cannot_run)?;
         let (Some(output), Some(input)) = (process.stdout.take(), process.stdin.take()) else {
@@ -125,11 +130,12 @@ impl CommandLine {
         Ok(Connection { http, process })
     }
 
-    /// Returns `None` unless the process has failed.
+    /// Returns the error message of the `dial-stdio` process if it has failed.
     async fn reason_for_end(&self, process: Child) -> Option<String> {
         let ended = timeout(CHECK_TIMEOUT, process.wait_with_output()).await;
         let reason = complaint("docker", &ended.ok()?.ok()?)?;
-        // `dial-stdio` speaks of a "raw stream". An ordinary command has the words that users know, and a remedy.
+        // The errors of `dial-stdio` mention a "raw stream". Run an ordinary command to get the
+        // message that users know, with its remedy.
         match output_within(&mut self.command(&["ps", "--quiet"]), &[], CHECK_TIMEOUT).await {
             Ok(Ok(output)) => complaint("docker", &output).or(Some(reason)),
             _ => Some(reason),
@@ -154,7 +160,7 @@ impl Connection {
 }
 
 impl Lease {
-    /// Keeps the connection for the next request. The whole answer must have been read.
+    /// Returns the connection to the pool. The whole response must have been read.
     pub(crate) fn release(self) {
         let mut idle = lock(&self.owner.idle);
         if idle.len() < IDLE_MAX {

@@ -41,7 +41,7 @@ pub enum Encryption {
     },
 }
 
-/// A text that is not a valid endpoint.
+/// The error for a string that is not a valid endpoint.
 #[derive(Debug, thiserror::Error, PartialEq, Eq)]
 #[error(
     "{value:?} is not a Docker endpoint: {reason}; expected unix:///var/run/docker.sock, \
@@ -58,14 +58,14 @@ impl EngineEndpoint {
     /// Parses `unix:///path`, `tcp://host:port`, `http://host:port` or `https://host:port`.
     ///
     /// # Errors
-    /// Any other scheme, a socket path that is not absolute, no host, a path behind the port, or a
-    /// port outside 1 to 65535.
+    /// Fails for any other scheme, a relative socket path, a missing host, a path after the port,
+    /// or a port outside 1 to 65535.
     pub fn parse(text: &str) -> Result<Self, InvalidEndpoint> {
         Self::with_encryption(text, &Encryption::None)
     }
 
-    /// The same, with an encryption for `tcp://` and `https://`. Without one, `https://` uses TLS with
-    /// the system's root certificates.
+    /// Like [`Self::parse`], but applies `encryption` to `tcp://` and `https://`. Without it,
+    /// `https://` uses TLS with the system's root certificates.
     ///
     /// # Errors
     /// As [`EngineEndpoint::parse`].

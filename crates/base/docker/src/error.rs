@@ -9,52 +9,53 @@ use tokio::time::timeout;
 /// Reason for a failed request to an engine.
 #[derive(Debug, thiserror::Error)]
 pub enum EngineError {
-    /// The name of a TCP endpoint has no address.
+    /// The host name of a TCP endpoint could not be resolved.
     #[error(transparent)]
     Resolve(#[from] ResolveError),
     /// The connection failed.
     #[error("cannot connect: {0}")]
     Connect(#[source] io::Error),
-    /// The socket, or its directory, was deleted and exists only as a mount. A retry does not help.
+    /// The socket or its directory was deleted, and only exists as a stale bind mount. Retrying
+    /// does not help.
     #[error("the mounted socket is stale: Docker deleted it when it stopped")]
     OldMount,
     /// TLS failed: certificates or keys do not match.
     #[error("cannot encrypt the connection: {0}")]
     Tls(String),
-    /// The engine did not answer in time; it may have accepted the connection.
+    /// The daemon did not respond in time, although it may have accepted the connection.
     #[error("no answer within {} s", .0.as_secs_f32())]
     Timeout(Duration),
     /// The connection failed or did not speak HTTP.
     #[error("the connection failed: {}", innermost(.0))]
     Connection(#[from] hyper::Error),
-    /// The program `docker` is missing, or does not reach the engine.
+    /// The `docker` CLI is missing, or cannot reach the daemon.
     #[error("{0}")]
     CommandLine(String),
-    /// The engine does not know the subject of the request.
+    /// The daemon responded with 404: the requested object does not exist.
     #[error("it answered {path} with 404 Not Found: {}", first_line(.message))]
     NotFound {
         /// Path of the request.
         path: String,
-        /// Message of the engine.
+        /// The daemon's error message.
         message: String,
     },
-    /// The engine has begun an import, and could not finish it.
+    /// An image import started but failed partway.
     #[error("{0}")]
     Import(String),
-    /// The engine answered with another error.
+    /// The daemon responded with an error status other than 404.
     #[error("it answered {path} with {status}: {}", first_line(.message))]
     Status {
         /// Path of the request.
         path: String,
         /// The HTTP status.
         status: StatusCode,
-        /// Message of the engine.
+        /// The daemon's error message.
         message: String,
     },
-    /// The answer is not the API's JSON.
+    /// The response is not the JSON that the API defines.
     #[error("its answer does not match the Docker API: {0}")]
     Decode(#[from] serde_json::Error),
-    /// The answer exceeds the size limit.
+    /// The response exceeds the size limit.
     #[error("the response is longer than {0} bytes")]
     TooLong(usize),
     /// The event stream ended, as it does when the engine stops.
@@ -62,7 +63,7 @@ pub enum EngineError {
     Closed,
 }
 
-/// The beginning of a message, which may be a whole page from a filter in front of the socket.
+/// Returns the start of an error message, which may be a whole HTML page from a socket proxy.
 fn first_line(message: &str) -> String {
     let line = message.lines().next().unwrap_or_default();
     line.chars()

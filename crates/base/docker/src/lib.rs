@@ -1,12 +1,14 @@
 //! Client for the API of Docker and Podman.
 //!
-//! `client` has the requests, and `types` the answers. An agent connects to the engine's socket (`transport`). A command goes
-//! through the user's `docker`, so that contexts work (`command_line`).
+//! `client` has the requests, and `types` the responses. The agent connects to the daemon's socket
+//! (`transport`). CLI commands go through the user's `docker`, so that Docker contexts work
+//! (`command_line`).
 //!
-//! The library `bollard` is not used, because its models are closed enums. One container in a state that it does not know, such
-//! as `stopped` of an older Podman, makes the whole list unreadable, and an agent would see no container at all. Here, unknown
-//! words stay text, and an unreadable container is set aside. This client also copes with filters in front of the socket, has its
-//! own deadlines, and adds no library to the build.
+//! We do not use `bollard`, because its models are closed enums. One container in a state that it
+//! does not know, such as an older Podman's `stopped`, makes the whole list undecodable, and the
+//! agent would see no containers at all. Here, unknown values stay strings, and an undecodable
+//! container is set aside. This client also copes with socket proxies, has its own deadlines, and
+//! adds no dependency to the build.
 
 mod client;
 mod command_line;

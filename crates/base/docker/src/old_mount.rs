@@ -1,7 +1,7 @@
-//! Detection of an engine's socket that is mounted into the agent's container and was deleted since.
+//! Detects a stale bind mount of the Docker socket in the agent's container.
 //!
-//! A mount leads to a file, not to its path. An engine that starts makes a new socket under the old name; the mount still
-//! leads to the deleted one, until the container is started again.
+//! A bind mount refers to a file, not to its path. A restarted daemon creates a new socket under
+//! the old name, but the mount keeps referring to the deleted one until the container is restarted.
 
 use std::{fs, os::unix::fs::MetadataExt, path::Path};
 
@@ -13,8 +13,8 @@ const ENGINES_FILES: [&str; 3] = ["/etc/hostname", "/etc/hosts", "/etc/resolv.co
 const ID_DIGITS: usize = 64;
 const SHORT_ID_DIGITS: usize = 12;
 
-/// Whether a socket that refuses connections is a mount of a deleted file, or lies in the mount of a deleted directory.
-/// Only through a mount can a path lead to a file without a directory entry.
+/// Whether a socket that refuses connections is a bind mount of a deleted file, or is inside a bind
+/// mount of a deleted directory. Only through a mount can a path lead to a file without links.
 pub(crate) fn is_old_mount(socket: &Path) -> bool {
     let is_deleted = |path: &Path| fs::metadata(path).is_ok_and(|file| file.nlink() == 0);
     is_deleted(socket) || socket.parent().is_some_and(is_deleted)
@@ -79,7 +79,7 @@ mod tests {
         assert!(!is_old_mount(&socket));
     }
 
-    /// A file descriptor leads to a deleted directory as a mount does.
+    /// Like a bind mount, a file descriptor keeps a deleted directory reachable.
     #[cfg(target_os = "linux")]
     #[test]
     fn deleted_directory_is_an_old_mount() {

@@ -1,4 +1,5 @@
-//! The problem of an engine that this process cannot use, with the remedy for its user, socket and container.
+//! Explains why the Docker daemon is unreachable, with a remedy that suits this process's user,
+//! socket and container.
 
 use std::{
     env, fs,
@@ -11,14 +12,14 @@ use problem::{Problem, shell_word};
 
 use crate::{endpoint::EngineEndpoint, error::EngineError, old_mount::own_container};
 
-/// Paths of the socket that the service `docker` opens.
+/// The socket paths of the standard `docker` service.
 const DEFAULT_SOCKETS: [&str; 2] = ["/var/run/docker.sock", "/run/docker.sock"];
 const CHECK: &str = "check that Docker is running and DOCKER_URL is correct";
 /// Permission of a file's group to read and write.
 const GROUP_ACCESS: u32 = 0o060;
 
 impl EngineError {
-    /// The problem of this process with the engine at `endpoint`.
+    /// Converts the error to a problem with a remedy, for the daemon at `endpoint`.
     pub fn problem(&self, endpoint: &EngineEndpoint) -> Problem {
         let summary = format!("Docker is unreachable at {endpoint}");
         let problem = Problem::failed("docker", summary).because(self);
@@ -65,7 +66,7 @@ impl EngineError {
 }
 
 impl EngineEndpoint {
-    /// Whether this is the socket that the service `docker` opens. Any other endpoint may be that of a socket proxy.
+    /// Whether this is the standard Docker socket. Any other endpoint may belong to a socket proxy.
     pub fn is_default(&self) -> bool {
         matches!(self, Self::Unix(socket) if DEFAULT_SOCKETS.map(Path::new).contains(&&**socket))
     }
@@ -93,8 +94,9 @@ impl SocketPath {
     }
 }
 
-/// Adds the remedy for a socket at which no engine listens. It never leads from a chosen socket to the default one: that
-/// would bypass a socket proxy, and give the agent full control of the host.
+/// Adds the remedy for a socket on which no daemon listens. It never suggests the default socket in
+/// place of a configured one: that would bypass a socket proxy, and give the agent full control of
+/// the host.
 fn absent(problem: Problem, socket: &Path, found: SocketPath, is_in_container: bool) -> Problem {
     let (endpoint, path) = (EngineEndpoint::Unix(socket.to_owned()), socket.display());
     let [default, _] = DEFAULT_SOCKETS;
@@ -118,7 +120,7 @@ fn absent(problem: Problem, socket: &Path, found: SocketPath, is_in_container: b
     }
 }
 
-/// Returns the remedy for a chosen endpoint without a listener.
+/// Returns the remedy for a non-default endpoint on which nothing listens.
 fn start_listener(endpoint: &EngineEndpoint) -> String {
     format!("{CHECK}; if {endpoint} belongs to a socket proxy, start that proxy")
 }
@@ -136,7 +138,7 @@ fn denied(problem: Problem, socket: &Path) -> Problem {
             "start the agent's container with --group-add {gid}"
         ));
     }
-    // The group of root would grant much more than the socket.
+    // Never suggest joining root's group, which would grant much more than socket access.
     let group = account("/etc/group", gid).filter(|_| gid != 0);
     let (Some(user), Some(group)) = (account("/etc/passwd", uid), group) else {
         return problem.fix(format!(
@@ -155,7 +157,7 @@ fn denied(problem: Problem, socket: &Path) -> Problem {
     }
 }
 
-/// The name for a number in `/etc/passwd` or `/etc/group`, as a word for a shell.
+/// Looks up a UID in `/etc/passwd` or a GID in `/etc/group`, and returns the shell-quoted name.
 fn account(file: &str, number: u32) -> Option<String> {
     fs::read_to_string(file).ok()?.lines().find_map(|line| {
         let mut fields = line.split(':');
@@ -164,7 +166,7 @@ fn account(file: &str, number: u32) -> Option<String> {
     })
 }
 
-/// The system service of which this is the main process, as a word for a shell.
+/// Returns the shell-quoted name of the systemd service whose main process this is.
 fn own_unit() -> Option<String> {
     let is_main = env::var("SYSTEMD_EXEC_PID").ok()?.parse() == Ok(std::process::id());
     let groups = fs::read_to_string("/proc/self/cgroup").ok()?;

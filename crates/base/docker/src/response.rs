@@ -1,4 +1,4 @@
-//! An answer of the engine: its headers, its status and its body.
+//! An HTTP response from the Docker daemon.
 
 use std::time::Duration;
 
@@ -14,12 +14,12 @@ const SOFTWARE_CHARS_MAX: usize = 64;
 /// Maximum size of an error's body that is read.
 const MESSAGE_BYTES_MAX: usize = 64 << 10;
 
-/// An answer with a body that is still to be read. Dropping it closes the connection.
+/// A response whose body is still unread. Dropping it closes the connection.
 #[derive(Debug)]
 pub(crate) struct Response {
     pub(crate) head: Parts,
     pub(crate) body: Body,
-    /// Timeout for each next piece of a whole body.
+    /// Timeout for each chunk when reading the whole body.
     pub(crate) timeout: Duration,
     /// The connection, if it can serve another request.
     pub(crate) lease: Option<Lease>,
@@ -59,7 +59,7 @@ impl Response {
         })
     }
 
-    /// The next piece of the body, whenever it comes; `None` at the end. Cancel safe.
+    /// Returns the next chunk of the body, without a timeout; `None` at the end. Cancel safe.
     pub(crate) async fn next(&mut self) -> Result<Option<Bytes>, EngineError> {
         Ok(self.body.next().await?)
     }

@@ -1,12 +1,13 @@
-//! Signals in events and descriptions of containers. They have the numbers of Linux, where engines run. Pure.
+//! Signals in container events and inspections. They use Linux's numbers, since the daemon runs on
+//! Linux. Pure.
 
 const INT: u8 = 2;
 const QUIT: u8 = 3;
 const ABRT: u8 = 6;
-/// The signal that ends a program at once.
+/// SIGKILL.
 pub const KILL: u8 = 9;
 const TERM: u8 = 15;
-/// The first real-time signal that libraries leave to programs.
+/// The first real-time signal that libc leaves to applications.
 const RTMIN: u8 = 34;
 const RTMAX: u8 = 64;
 
@@ -50,8 +51,8 @@ pub(crate) fn parse_signal(text: &str) -> Option<u8> {
     (RTMIN..=RTMAX).contains(&real_time).then_some(real_time)
 }
 
-/// Whether a signal is meant to end any program. Other signals end a container only if they are its
-/// stop signal: `WINCH` for one, `RTMIN+3` for another.
+/// Whether a signal is meant to stop any process. Other signals, such as `WINCH` or `RTMIN+3`, only
+/// stop a container that has them as its stop signal.
 pub fn is_stop_signal(signal: u8) -> bool {
     matches!(signal, INT | QUIT | ABRT | KILL | TERM)
 }

@@ -67,7 +67,7 @@ fn missing(path: &Path) -> String {
     format!("{}: there is no such file", path.display())
 }
 
-/// Objects of a file; `None` if it does not exist.
+/// Reads and parses a PEM file; `None` if it does not exist.
 fn read<T>(path: &Path, parse: impl Fn(&[u8]) -> Result<T, PemError>) -> Result<Option<T>, String> {
     let parsed = match user_file::read_pem(path, FILE_BYTES_MAX) {
         Ok(text) => parse(text.as_bytes()).map_err(|error| error.to_string()),

@@ -1,4 +1,5 @@
-//! The two ways of a request to the engine, both with HTTP/1.1.
+//! Sends HTTP/1.1 requests to the Docker daemon, either over its socket or through the `docker`
+//! CLI.
 
 use std::{io, net::IpAddr, sync::Arc, time::Duration};
 
@@ -43,7 +44,8 @@ pub(crate) enum Content {
 }
 
 impl Transport {
-    /// Sends one request, and returns the head of a successful answer. Boxed, to keep the futures of its many callers small.
+    /// Sends one request, and returns a successful response with its body unread. Boxed, to keep
+    /// the futures of its many callers small.
     pub(crate) fn send<'a>(
         &'a self,
         method: Method,
@@ -151,7 +153,8 @@ async fn connect_tcp(resolver: &Resolver, host: &str, port: u16) -> Result<TcpSt
     for address in resolver.lookup(host).await? {
         match TcpStream::connect((address, port)).await {
             Ok(stream) => {
-                // Without keepalive, an engine on a vanished host would look like one without events.
+                // Without keepalive, a daemon on a vanished host would look like one that has no
+                // events.
                 let keepalive = socket2::TcpKeepalive::new().with_time(KEEPALIVE);
                 let socket = socket2::SockRef::from(&stream);
                 socket

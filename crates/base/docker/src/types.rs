@@ -1,8 +1,9 @@
 //! JSON types of the engine's API, as far as they are used.
 //!
-//! Not the engine's schema: only the fields read here are declared, each may be absent or `null`, unknown words
-//! are kept as text, and one unreadable container does not hide the others. Shapes are those of the Docker
-//! Engine API 1.24 to 1.51 and of Podman's compatible API.
+//! This is not the full schema: only the fields that we read are declared, each may be absent or
+//! `null`, unknown enum values are kept as strings, and one undecodable container does not hide the
+//! others. The shapes are those of the Docker Engine API 1.24 to 1.51 and of Podman's compatible
+//! API.
 
 mod container;
 mod description;

@@ -1,4 +1,5 @@
-//! The requests that change something. They have no time limit, since those of containers are the user's.
+//! The Docker API requests that change state. They have no timeout, since containers have
+//! user-defined ones.
 
 use std::time::Duration;
 
@@ -16,18 +17,18 @@ use crate::{
     types::{Exec, Identified},
 };
 
-/// Maximum size of an answer. That for a new volume repeats its label.
+/// Maximum size of a response. The response for a new volume repeats its label.
 const ANSWER_BYTES_MAX: usize = 8 << 20;
 
 impl DockerClient {
-    /// Creates a container, and returns its ID. For an empty name, the engine makes one up.
+    /// Creates a container, and returns its ID. If `name` is empty, Docker generates one.
     pub async fn create(&self, name: &str, settings: Value) -> Result<String, EngineError> {
         let path = format!("/containers/create?name={}", percent_encoded(name));
         let answer = self.post(&path, Content::Json(settings)).await?;
         Ok(serde_json::from_slice::<Identified>(&answer)?.id)
     }
 
-    /// Connects a container to a further network.
+    /// Connects a container to an additional network.
     pub async fn connect(
         &self,
         id: &str,
@@ -39,12 +40,13 @@ impl DockerClient {
         self.post(&path, Content::Json(connection)).await.map(drop)
     }
 
-    /// Starts a container, unless it runs.
+    /// Starts a container. Does nothing if it is already running.
     pub async fn start(&self, id: &str) -> Result<(), EngineError> {
         self.change_state(id, "/start").await
     }
 
-    /// Stops a container with its own signal and grace period, unless it has ended.
+    /// Stops a container with its own stop signal and grace period. Does nothing if it has already
+    /// exited.
     pub async fn stop(&self, id: &str) -> Result<(), EngineError> {
         self.change_state(id, "/stop").await
     }
@@ -72,12 +74,14 @@ impl DockerClient {
         self.delete(&container_path(id, "?force=1")).await
     }
 
-    /// Like [`DockerClient::remove`], together with the volumes that the engine has made for it. Those given by name stay.
+    /// Like [`DockerClient::remove`], but also removes the container's anonymous volumes. Named
+    /// volumes stay.
     pub async fn remove_with_anonymous_volumes(&self, id: &str) -> Result<(), EngineError> {
         self.delete(&container_path(id, "?force=1&v=1")).await
     }
 
-    /// Runs a program in a container, and waits for its end. Its output and its exit code are dropped.
+    /// Runs a command in a container, and waits for it to exit. Its output and exit code are
+    /// discarded.
     pub async fn exec(&self, id: &str, exec: &Exec) -> Result<(), EngineError> {
         let answer = self
             .post(&container_path(id, "/exec"), Content::Json(exec.request()))
@@ -104,7 +108,7 @@ impl DockerClient {
         self.post(&path, Content::Json(settings)).await.map(drop)
     }
 
-    /// Makes an image of a tar archive, and of one instruction of a Dockerfile.
+    /// Imports a tar archive as an image, applying one Dockerfile instruction.
     pub async fn import(
         &self,
         name: &str,
@@ -114,7 +118,8 @@ impl DockerClient {
         let [name, instruction] = [name, instruction].map(percent_encoded);
         let path = format!("/images/create?fromSrc=-&repo={name}&changes={instruction}");
         let progress = self.post(&path, Content::Tar(archive)).await?;
-        // The status is sent with the first line, so a later failure is only another line.
+        // The HTTP status is sent with the first progress line, so a later failure only shows up in
+        // the body.
         for line in progress.split(|byte| *byte == b'\n') {
             let line: Value = serde_json::from_slice(line).unwrap_or_default();
             if let Some(message) = line["errorDetail"]["message"].as_str() {
@@ -124,14 +129,14 @@ impl DockerClient {
         Ok(())
     }
 
-    /// Gives an image a further name.
+    /// Adds a tag to an image.
     pub async fn tag(&self, image: &str, repository: &str, tag: &str) -> Result<(), EngineError> {
         let [repository, tag] = [repository, tag].map(percent_encoded);
         let path = image_path(image, &format!("/tag?repo={repository}&tag={tag}"));
         self.post(&path, Content::None).await.map(drop)
     }
 
-    /// Removes the name of an image if it exists. The content stays while a container uses it.
+    /// Untags an image if it exists. Its layers stay while a container uses them.
     pub async fn remove_image(&self, name: &str) -> Result<(), EngineError> {
         self.delete(&image_path(name, "?force=1")).await
     }
@@ -154,7 +159,7 @@ impl DockerClient {
             .map(drop)
     }
 
-    /// Removes a volume if it exists. Fails if a container has it.
+    /// Removes a volume if it exists. Fails if a container uses it.
     pub async fn remove_volume(&self, name: &str) -> Result<(), EngineError> {
         self.delete(&format!("/volumes/{}", percent_encoded(name)))
             .await

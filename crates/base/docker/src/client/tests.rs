@@ -1,9 +1,10 @@
-//! The client of commands, with a shell script in the place of `docker`.
+//! Tests of the CLI-based client, with a shell script in place of `docker`.
 
 use super::*;
 use crate::command_line::CommandLine;
 
-/// Names each container after the process that answers. The ID in a request selects a fault.
+/// A fake daemon that names each container after the process that responds. The ID in a request
+/// selects a fault.
 const ENGINE: &str = r#"
 answer() { printf 'HTTP/1.1 %s X\r\nContent-Length: %s\r\n\r\n%s' "$1" "${#2}" "$2"; }
 while read -r method path version; do

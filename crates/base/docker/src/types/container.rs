@@ -37,18 +37,19 @@ pub struct Container {
     #[serde(rename = "ImageID")]
     pub image_id: Option<String>,
     command: Option<String>,
-    /// Seconds since the epoch.
+    /// Creation time, in Unix seconds.
     pub created: Option<i64>,
     #[serde(default, deserialize_with = "visible_labels")]
     labels: Option<Labels>,
     ports: Option<Vec<PublishedPort>>,
     state: Option<ContainerState>,
-    /// For people: `Up 3 minutes (healthy)`.
+    /// Human-readable status, such as `Up 3 minutes (healthy)`.
     status: Option<String>,
     network_settings: Option<NetworkSettings>,
     /// `null` from Podman.
     host_config: Option<HostConfig>,
-    /// Its form differs between engines, and must not make the container unreadable.
+    /// Kept as raw JSON: its shape differs between engines, and must not make the container
+    /// undecodable.
     #[serde(default)]
     mounts: Value,
 }
@@ -126,13 +127,14 @@ impl Container {
         self.image.as_deref().unwrap_or_default()
     }
 
-    /// The word after the program in its command line.
+    /// The first argument of the container's command.
     pub fn first_argument(&self) -> Option<&str> {
         self.command.as_deref()?.split(' ').nth(1)
     }
 
-    /// Whether it only holds the network of a Podman pod. Podman 5 lists no image for such a container, older versions one
-    /// for pauses. With a ServicePort among the labels of the pod, it stands for the pod's service.
+    /// Whether this is the infra container that only holds a Podman pod's network. Podman 5 lists
+    /// no image for it, and older versions a pause image. If the pod has a ServicePort label, the
+    /// container represents the pod's service and does not count as infra.
     fn is_infra(&self) -> bool {
         let has_pause = self.image().is_empty() || self.image().contains("pause:");
         has_pause && self.command.as_deref() == Some("") && !self.has_port_labels()
@@ -150,7 +152,7 @@ impl Container {
         self.image = Some(image);
     }
 
-    /// Sets or removes a label, as if the container was recreated so.
+    /// Sets or removes a label, to simulate recreating the container with that change.
     pub fn set_label(&mut self, name: &str, value: Option<&str>) {
         let labels = self.labels.get_or_insert_default();
         match value {
@@ -174,7 +176,7 @@ impl Container {
         }
     }
 
-    /// Name and short ID, as the subject of its problems.
+    /// Returns `NAME (SHORT_ID)`, which identifies the container in problem reports.
     pub fn subject(&self) -> String {
         format!("{} ({})", self.display_name(), short_id(&self.id))
     }
@@ -208,7 +210,7 @@ impl Container {
         ContainerMount::list(&self.mounts)
     }
 
-    /// Whether it may store data in a volume, named or not. Directories of the host do not count.
+    /// Whether the container may store data in a volume, named or not. Bind mounts do not count.
     pub fn has_data_volume(&self) -> bool {
         self.mounts().iter().any(ContainerMount::is_data_volume)
     }
@@ -218,7 +220,8 @@ impl Container {
         self.ports.as_deref().unwrap_or_default()
     }
 
-    /// Its name with the leading slash, as patterns for names expect it; empty without one.
+    /// The container's name with its leading slash, as naming patterns expect; empty if it has
+    /// none.
     pub fn full_name(&self) -> &str {
         let mut names = self.names.iter().flatten();
         names.next().map_or("", String::as_str)
@@ -234,7 +237,7 @@ impl Container {
         self.state == Some(ContainerState::Created)
     }
 
-    /// Whether it is paused: it has its ports and answers no requests.
+    /// Whether the container is paused: it keeps its ports but responds to no requests.
     pub fn is_paused(&self) -> bool {
         self.state == Some(ContainerState::Paused)
     }
@@ -244,12 +247,13 @@ impl Container {
         matches!(self.state, None | Some(ContainerState::Running))
     }
 
-    /// Whether it has ended, or was never started. Listings of running containers leave it out.
+    /// Whether the container has exited or was never started.
     pub fn is_stopped(&self) -> bool {
         !(self.is_running() || self.is_paused() || self.is_restarting())
     }
 
-    /// The exit code of a container that has ended, from `Exited (1) 3 minutes ago`.
+    /// The exit code of an exited or restarting container, parsed from a status such as
+    /// `Exited (1) 3 minutes ago`.
     pub fn exit_code(&self) -> Option<i64> {
         let status = self.status.as_deref()?;
         let ended = ["Exited (", "Restarting ("];
@@ -263,7 +267,7 @@ impl Container {
         status.starts_with("Up ") && status.contains("second")
     }
 
-    /// The same container as if it ran with these ports.
+    /// Returns a copy of the container as if it were running with these ports.
     pub fn running_with(&self, ports: Vec<PublishedPort>) -> Self {
         Self {
             state: None,
@@ -272,14 +276,16 @@ impl Container {
         }
     }
 
-    /// `Exited (1) 3 minutes ago`, or at least `exited`.
+    /// The human-readable status, such as `Exited (1) 3 minutes ago`, or else the state, such as
+    /// `exited`.
     pub fn state_for_people(&self) -> &str {
         let status = self.status.as_deref().filter(|status| !status.is_empty());
         let state = self.state.as_ref().map(ContainerState::as_str);
         status.or(state).unwrap_or("unknown")
     }
 
-    /// The same container without its state: an event has reported that the pause is over.
+    /// Returns a copy that counts as running, for when an event has reported that the container was
+    /// unpaused.
     pub fn resumed(&self) -> Self {
         Self {
             state: None,
@@ -287,8 +293,8 @@ impl Container {
         }
     }
 
-    /// The same container on an engine that lists a port bound to all addresses as `0.0.0.0` alone, and serves
-    /// both families at that number.
+    /// Returns a copy whose wildcard bindings cover both IP families. For daemons that list such a
+    /// port as `0.0.0.0` only, but serve both families on it.
     pub fn bound_to_both_families(&self) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
@@ -306,8 +312,8 @@ impl Container {
         mode.strip_prefix("container:")
     }
 
-    /// The same container with the networks of `owner`, and with those of the owner's ports that its own labels
-    /// name: the others belong to other containers.
+    /// Returns a copy with the networks of `owner`, and with those of the owner's ports that this
+    /// container's labels name. The other ports belong to other containers.
     pub fn in_network_of(&self, owner: &Self) -> Self {
         let is_named = |port: &&PublishedPort| self.port_label(port.private()).is_some();
         Self {
@@ -317,8 +323,8 @@ impl Container {
         }
     }
 
-    /// Result of the engine's own check: `None` without a check, `Some(None)` while it starts. Podman's
-    /// listings never contain it.
+    /// Result of Docker's health check: `None` without a check, `Some(None)` while it is starting.
+    /// Podman's listings never contain it.
     pub fn health(&self) -> Option<Option<bool>> {
         let (_, note) = self.status.as_deref()?.rsplit_once('(')?;
         match note {
@@ -347,7 +353,8 @@ impl Container {
         self.subnets().map(|(_, address)| address.addr())
     }
 
-    /// The same with the lengths of their prefixes, and the names of their networks.
+    /// Returns the container's addresses with their prefix lengths, each with the name of its
+    /// network.
     pub fn subnets(&self) -> impl Iterator<Item = (&str, IpNet)> {
         self.network_settings
             .iter()
@@ -368,7 +375,7 @@ impl Container {
             || self.subnets().any(|(_, subnet)| subnet.contains(&ip))
     }
 
-    /// The same container, in which these ports are only exposed.
+    /// Returns a copy in which these ports are exposed but not published.
     pub fn unpublishing(&self, ports: &[u16]) -> Self {
         let mut container = self.clone();
         for port in container.ports.iter_mut().flatten() {
@@ -379,7 +386,7 @@ impl Container {
         container
     }
 
-    /// The same container, which also exposes those of these ports that its listing lacks.
+    /// Returns a copy that also exposes those of the given ports that its listing lacks.
     pub fn exposing<'a>(&self, exposed: impl Iterator<Item = &'a PublishedPort>) -> Self {
         let mut ports = self.ports().to_vec();
         for port in exposed {
@@ -407,7 +414,7 @@ impl NetworkSettings {
         self.subnets().map(|(_, subnet)| subnet.addr())
     }
 
-    /// The addresses that the container's settings ask for.
+    /// The static addresses that the container is configured with.
     pub fn fixed_addresses(&self) -> impl Iterator<Item = IpAddr> {
         let fixed = self.attachments().flat_map(|attachment| &attachment.fixed);
         let addresses = fixed.flat_map(|fixed| [&fixed.ipv4, &fixed.ipv6]);
@@ -421,7 +428,7 @@ impl NetworkSettings {
             .flatten()
     }
 
-    /// The same for links, as `target:name`.
+    /// The links in all networks, as `target:name`. Listings lack them.
     pub fn links(&self) -> impl Iterator<Item = &String> {
         self.attachments()
             .flat_map(|attachment| &attachment.links)
@@ -460,8 +467,8 @@ impl Attachment {
 }
 
 impl PublishedPort {
-    /// Port `private`, such as `80/tcp`, of a container that does not run. Without a fixed number on the host it has
-    /// that of the container.
+    /// Builds the port `private`, such as `80/tcp`, for a container that is not running. Without a
+    /// fixed host port, the container port's number is used.
     pub(super) fn of_stopped(
         private: &str,
         ip: Option<String>,
@@ -512,7 +519,7 @@ pub struct Listing {
     pub unreadable: Vec<Unreadable>,
 }
 
-/// A container with an unexpected description.
+/// A listed container that could not be decoded.
 #[derive(Debug)]
 pub struct Unreadable {
     /// Its full ID, if at least that could be read.
@@ -523,10 +530,10 @@ pub struct Unreadable {
 /// Parses a listing. Leaves out infra containers of Podman.
 ///
 /// # Errors
-/// When it is not a JSON array.
+/// Fails if the input is not a JSON array.
 pub fn listing(bytes: &[u8]) -> Result<Listing, serde_json::Error> {
     let mut listing = Listing::default();
-    // An engine that marshals an empty list as null means an empty list.
+    // Some engines encode an empty list as null.
     for value in serde_json::from_slice::<Option<Vec<Value>>>(bytes)?.unwrap_or_default() {
         let reason = match Container::deserialize(&value) {
             Ok(container) if container.id.is_empty() => "its Id is empty".to_owned(),

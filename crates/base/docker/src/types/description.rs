@@ -1,4 +1,4 @@
-//! Description of one container (`GET /containers/ID/json`).
+//! The inspection of one container (`GET /containers/ID/json`).
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -48,7 +48,7 @@ pub struct Description {
 pub struct State {
     #[serde(default, deserialize_with = "or_default")]
     pub status: ContainerState,
-    /// Also true while it is paused, or waits for a restart.
+    /// Whether the container is running. Also true while it is paused or restarting.
     #[serde(default, deserialize_with = "or_default")]
     pub running: bool,
     #[serde(default, deserialize_with = "or_default")]
@@ -59,7 +59,7 @@ pub struct State {
     pub finished_at: String,
     #[serde(default, deserialize_with = "or_default")]
     pub health: Health,
-    /// Its first process, as the engine numbers it.
+    /// PID of the main process, in the daemon's PID namespace.
     pub pid: Option<u32>,
     #[serde(rename = "OOMKilled")]
     pub is_out_of_memory: Option<bool>,
@@ -90,9 +90,9 @@ pub struct Config {
     #[serde(default, deserialize_with = "texts")]
     pub entrypoint: Vec<String>,
     labels: Option<Labels>,
-    /// A number or a name.
+    /// The stop signal, as a number or a name.
     pub(super) stop_signal: Option<Value>,
-    /// In seconds.
+    /// The grace period after the stop signal, in seconds.
     pub stop_timeout: Option<i64>,
     #[serde(default, deserialize_with = "or_default")]
     pub(super) exposed_ports: Map<String, Value>,
@@ -137,7 +137,8 @@ impl Description {
         self.config.exposed_ports.keys().map(String::as_str)
     }
 
-    /// Those that it publishes, each with the host's port or range. That is empty if the engine chooses.
+    /// Returns the published container ports, each with its host port or range, which is empty if
+    /// Docker chooses it.
     pub fn published_ports(&self) -> impl Iterator<Item = (&str, &str)> {
         let bindings = self.host_config.bindings();
         bindings.map(|(port, binding)| (port, binding.host_port.as_deref().unwrap_or_default()))
@@ -181,7 +182,7 @@ impl Config {
 }
 
 impl HostConfig {
-    /// The ports of the host, each with that of the container, such as `80/tcp`.
+    /// Returns each container port, such as `80/tcp`, with a host port that it is bound to.
     pub(super) fn bindings(&self) -> impl Iterator<Item = (&str, &HostPort)> {
         self.port_bindings.iter().flat_map(|(private, bindings)| {
             let bindings = bindings.iter().flatten();
@@ -197,7 +198,8 @@ fn or_default<'de, D: Deserializer<'de>, T: Deserialize<'de> + Default>(
     Option::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
-/// Reads the texts of a list. Another form is no error, since that would quote a secret.
+/// Deserializes a list of strings, ignoring any other shape, since the error message could quote a
+/// secret.
 fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Vec<String>, D::Error> {
     let list = Value::deserialize(deserializer)?;
     let entries = list.as_array().into_iter().flatten();

@@ -8,7 +8,7 @@ use serde_json::Value;
 use super::SERVICE_PORT;
 use crate::signal::parse_signal;
 
-/// Beginning of the name of a volume with a choice of `sidecar compose`.
+/// Name prefix of the volumes in which `sidecar compose` stores a placement.
 pub const CHOICE_PREFIX: &str = "sidecar-choice-";
 
 /// An event of the engine.
@@ -20,7 +20,8 @@ pub struct EngineEvent {
     pub at: Option<i64>,
 }
 
-/// Meaning of an event for discovery. Unnamed texts are full IDs of containers.
+/// What an event means for discovery. Tuple variants hold the full container ID, except for
+/// `Unreadable`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum EventAction {
     /// A container was created, which may publish ports when it starts.
@@ -32,11 +33,11 @@ pub enum EventAction {
     },
     /// A container was started, possibly with new ports.
     Started(String),
-    /// A container has ended without an error, or was stopped.
+    /// A container exited with code 0, or was stopped.
     Ended(String),
     /// A container was removed.
     Removed(String),
-    /// A container has ended with an error.
+    /// A container exited with an error.
     Failed {
         /// Its full ID.
         id: String,
@@ -45,7 +46,7 @@ pub enum EventAction {
         /// Its name, if the event contains it.
         name: Option<String>,
     },
-    /// A container has received a signal, which may end it.
+    /// A container received a signal, which may stop it.
     Signalled {
         /// Its full ID.
         id: String,
@@ -58,17 +59,17 @@ pub enum EventAction {
     Resumed(String),
     /// A container was renamed.
     Renamed(String),
-    /// The engine's check of a container has a new result.
+    /// A container's Docker health check has a new result.
     Health(String),
     /// A container joined or left a network.
     Network(String),
-    /// A process of a container was killed for lack of memory, not necessarily the first one.
+    /// A process of a container was OOM-killed, not necessarily its main process.
     OutOfMemory(String),
-    /// The engine has read its configuration again.
+    /// The daemon reloaded its configuration.
     Reloaded,
-    /// A volume with a choice of `sidecar compose` was created or removed.
+    /// A volume that holds a placement of `sidecar compose` was created or removed.
     Choice,
-    /// No change of a running container.
+    /// Any other event, which changes no running container.
     Other,
     /// The event could not be parsed; it may have had any meaning.
     Unreadable(String),
@@ -103,7 +104,7 @@ impl RawActor {
         self.attributes.as_ref()?.get(name)?.as_str()
     }
 
-    /// The exit code of a container that has ended, unless it is 0.
+    /// The exit code in an exit event, unless it is 0.
     fn failure(&self) -> Option<i64> {
         let podman = || self.attribute("containerExitCode");
         let code = self.attribute("exitCode").or_else(podman)?;
@@ -148,7 +149,7 @@ fn event_action(event: RawEvent) -> EventAction {
             EventAction::Created { id, service_ports }
         }
         (_, "start") => EventAction::Started(id),
-        // Podman has its own names for the end of a container.
+        // `died` is Podman's name for `die`.
         (_, "die" | "died") => match actor.failure() {
             None => EventAction::Ended(id),
             Some(exit_code) => EventAction::Failed {

@@ -1,8 +1,8 @@
-//! A program to run in a container (`POST /containers/ID/exec`).
+//! A command to run in a container (`POST /containers/ID/exec`).
 
 use serde_json::{Value, json};
 
-/// A program and its settings. Empty ones are those of the container.
+/// A command and its settings. Empty settings default to the container's.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Exec {
     pub command: Vec<String>,
@@ -21,7 +21,7 @@ impl Exec {
             "WorkingDir": self.directory,
             "Env": self.environment,
             "Privileged": self.is_privileged,
-            // The end of the output shows the end of the program.
+            // Attach the output, so that its end signals that the command has exited.
             "AttachStdout": true,
             "AttachStderr": true,
         })

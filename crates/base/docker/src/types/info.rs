@@ -13,14 +13,14 @@ pub struct Info {
     live_restore_enabled: Option<bool>,
     security_options: Option<Vec<String>>,
     driver_status: Option<Vec<Vec<String>>>,
-    /// From the head of the answer.
+    /// Whether the daemon is Docker, according to the response's `Server` header.
     #[serde(skip)]
     pub(crate) is_docker: bool,
     #[serde(skip)]
     pub(crate) is_podman: bool,
 }
 
-/// The ways in which an engine differs from Docker as root.
+/// How a daemon differs from standard, rootful Docker.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct EngineKind {
     pub is_podman: bool,
@@ -35,9 +35,10 @@ impl Info {
         }
     }
 
-    /// The values that tell an engine from others: `Name`, `DockerRootDir` and `ID`. Copies of a machine share the ID.
+    /// Returns the values that identify a daemon: `Name`, `DockerRootDir` and `ID`. The ID alone is
+    /// not enough, as cloned machines share it.
     pub fn identity(self) -> Vec<String> {
-        // Podman makes up an ID for each answer.
+        // Podman generates a new ID for each response.
         let id = self.id.filter(|_| self.is_docker);
         let values = [self.name, self.docker_root_dir, id];
         values.into_iter().map_while(|value| value).collect()
@@ -49,7 +50,8 @@ impl Info {
         words.any(|word| word.starts_with("io.containerd.snapshotter"))
     }
 
-    /// Podman, which keeps its containers, describes itself as an engine without `live-restore`.
+    /// Whether a daemon restart gives containers new ports. Podman keeps its containers, although
+    /// it reports `live-restore` as disabled.
     pub(crate) fn renews_ports(&self) -> bool {
         self.is_docker && self.live_restore_enabled == Some(false)
     }

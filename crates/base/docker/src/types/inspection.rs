@@ -1,4 +1,4 @@
-//! The part of a container's description that an agent keeps. It has no secrets.
+//! The part of a container's inspection that the agent keeps. It contains no secrets.
 
 use std::{net::IpAddr, ops::RangeInclusive, path::PathBuf};
 
@@ -28,29 +28,31 @@ pub struct Inspected {
     pub health: Option<EngineHealth>,
     /// The image reference with which it was created.
     pub image: Option<String>,
-    /// Ports that the container publishes under fixed numbers, also while it does not run.
+    /// The ports that the container publishes on fixed host ports, even while it is not running.
     pub port_bindings: Vec<PortBinding>,
-    /// All ports that it has when it runs. One that is published without a fixed number has that of the container's port.
+    /// All ports that the container has when it runs. A port that is published on a random host
+    /// port is given the container port's number.
     pub ports: Vec<PublishedPort>,
     /// End of the last run by the engine's clock, in nanoseconds since the epoch.
     pub ended_at: Option<i64>,
-    /// Whether the last run ended for lack of memory.
+    /// Whether the last run was OOM-killed.
     pub is_out_of_memory: bool,
-    /// Whether the engine has started it again by its restart policy.
+    /// Whether Docker has restarted the container under its restart policy.
     pub is_restarted: bool,
-    /// Whether the engine removes it when it ends (`--rm`).
+    /// Whether Docker removes the container when it exits (`--rm`).
     pub removes_itself: bool,
-    /// Its first process, in the engine's PID namespace; `None` if the container does not run.
+    /// PID of the main process, in the daemon's PID namespace; `None` if the container is not
+    /// running.
     pub process: Option<u32>,
     /// The value of `--network`; empty if it is unknown.
     pub network_mode: String,
     /// Its own addresses in all networks.
     pub addresses: Vec<IpAddr>,
-    /// The file of the engine's host that is its `/etc/resolv.conf`.
+    /// Path of the container's `/etc/resolv.conf` on the daemon's host.
     pub resolv_conf: PathBuf,
 }
 
-/// Result of the check that is part of an image and that the engine runs.
+/// Result of a container's Docker health check (`HEALTHCHECK`).
 #[derive(Debug, Clone, PartialEq, Eq, Default)]
 pub struct EngineHealth {
     /// Whether the instance works; `None` while it starts and there is no result.
@@ -59,12 +61,12 @@ pub struct EngineHealth {
     pub output: String,
 }
 
-/// A port of the host that a container publishes by its settings.
+/// A host port that a container is configured to publish.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PortBinding {
     pub host: HostAddress,
     pub(super) protocol: Protocol,
-    /// The engine selects one of these.
+    /// The range of host ports, from which Docker picks one.
     pub(super) numbers: RangeInclusive<u16>,
 }
 

@@ -1,13 +1,15 @@
-//! The last completed run of a container. A restart erases its exit code and its start from the description.
+//! The last completed run of a container, derived from events, since a restart erases its exit code
+//! and start time from the inspection.
 
 use std::time::Duration;
 
 use super::event::{EngineEvent, EventAction};
 
-/// A shorter run has done no work.
+/// A run shorter than this is assumed to have done no work.
 const WORK_TIME_MIN: Duration = Duration::from_secs(1);
 
-/// A field is `None` if its event was not seen. Docker keeps only the last 256, and each health check takes three.
+/// A container's last completed run. A field is `None` if its event was not seen: Docker only keeps
+/// the last 256 events, and each health check produces three.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct LastRun {
     pub exit_code: Option<i64>,
@@ -39,7 +41,7 @@ impl RunTracker {
                 };
             }
             EventAction::Signalled { .. } => self.current.was_signalled = true,
-            // This event may follow that of the exit.
+            // The OOM event may arrive after the exit event.
             EventAction::OutOfMemory(_) if self.has_exited => self.last.is_out_of_memory = true,
             EventAction::OutOfMemory(_) => self.current.is_out_of_memory = true,
             EventAction::Ended(_) => return self.end(0, event.at),
@@ -74,7 +76,8 @@ impl LastRun {
         tracker.last
     }
 
-    /// Whether it has worked and then exited with 0, as a queue worker with a time limit does.
+    /// Whether the run did some work and then exited with 0, as a queue worker with a time limit
+    /// does.
     pub fn is_clean(&self) -> bool {
         self.exit_code == Some(0)
             && self

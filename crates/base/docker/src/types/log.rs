@@ -1,7 +1,7 @@
 //! The log of a container (`GET /containers/ID/logs`).
 //!
-//! Each frame has the number of its stream, three zeros and its length. The log of a container with a terminal has no frames, and
-//! engines before 23 do not say which form they send.
+//! Each frame starts with its stream number, three zero bytes and its length. The log of a
+//! container with a TTY has no frames, and Docker before 23 does not say which format it sends.
 
 const STDOUT: u8 = 1;
 

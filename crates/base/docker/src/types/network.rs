@@ -18,7 +18,7 @@ pub struct Network {
     pub name: String,
     pub driver: String,
     options: Option<BTreeMap<String, String>>,
-    /// Whether it leads only to other containers.
+    /// Whether the network is internal, with no route to the outside.
     #[serde(default, rename = "Internal")]
     pub is_internal: bool,
     #[serde(rename = "IPAM")]
@@ -41,23 +41,23 @@ struct NetworkAddresses {
     config: Option<Vec<Pool>>,
 }
 
-/// A subnet of a network. The aliases are the keys that Compose has for it.
+/// An IPAM pool: one subnet of a network. The serde aliases are the keys in Compose files.
 #[derive(Debug, Clone, Deserialize)]
 pub struct Pool {
     #[serde(rename = "Subnet", alias = "subnet")]
     pub subnet: Option<String>,
-    /// The part from which the engine gives out addresses.
+    /// The range within the subnet from which Docker allocates addresses.
     #[serde(rename = "IPRange", alias = "ip_range")]
     pub range: Option<String>,
     #[serde(rename = "Gateway", alias = "gateway")]
     pub gateway: Option<String>,
-    /// Addresses that the engine leaves to others, by name.
+    /// Reserved addresses that Docker does not allocate, by name.
     #[serde(rename = "AuxiliaryAddresses", alias = "aux_addresses")]
     pub reserved: Option<BTreeMap<String, String>>,
 }
 
 impl Network {
-    /// Only the description of a single network tells this.
+    /// Whether any container is attached. Only known for an inspected network, not a listed one.
     pub fn has_containers(&self) -> bool {
         self.containers.as_ref().is_some_and(|all| !all.is_empty())
     }

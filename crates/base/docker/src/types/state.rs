@@ -1,4 +1,5 @@
-//! The states of a container and of its check. Engines add words, so an unknown one is no error.
+//! The states of a container and of its health check. Engines add new states, so an unknown one is
+//! not an error.
 
 use serde::Deserialize;
 
@@ -6,22 +7,22 @@ use serde::Deserialize;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Deserialize)]
 #[serde(from = "String")]
 pub enum ContainerState {
-    /// It has never run.
+    /// The container has never run.
     Created,
     Running,
     Paused,
-    /// It has ended, and the engine will start it again.
+    /// The container has exited, and Docker will restart it.
     Restarting,
     Exited,
     /// Such as `dead`, `removing`, or `stopping` of Podman.
     Other(String),
-    /// The engine gives none.
+    /// The API reported no state.
     #[default]
     Unstated,
 }
 
 impl ContainerState {
-    /// The engine's word.
+    /// The state's name in the API.
     pub fn as_str(&self) -> &str {
         match self {
             Self::Created => "created",
@@ -49,11 +50,11 @@ impl From<String> for ContainerState {
     }
 }
 
-/// The state of the check that the engine runs for a container.
+/// The state of a container's Docker health check.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum HealthState {
-    /// It has no check. Podman describes that with an empty word.
+    /// The container has no health check. Podman reports this as an empty string.
     #[default]
     #[serde(rename = "")]
     Unchecked,

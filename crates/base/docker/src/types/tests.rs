@@ -1,4 +1,4 @@
-//! Recorded answers of engines.
+//! Tests with recorded responses of Docker and Podman.
 
 use catalog::Protocol;
 use serde_json::{Value, json};

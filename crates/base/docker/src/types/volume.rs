@@ -16,7 +16,7 @@ pub(crate) struct Volumes {
 pub struct Volume {
     #[serde(default)]
     pub name: String,
-    /// In RFC 3339.
+    /// Creation time, in RFC 3339.
     pub created_at: Option<String>,
     /// Its directory on the engine's host.
     pub mountpoint: Option<String>,
@@ -26,7 +26,7 @@ pub struct Volume {
 }
 
 impl Volume {
-    /// Whether its files are in its `mountpoint` even while no container uses it.
+    /// Whether the volume's files are in its `mountpoint` even while no container uses it.
     pub fn is_plain_directory(&self) -> bool {
         self.driver.as_deref() == Some("local") && self.options.iter().all(Labels::is_empty)
     }
