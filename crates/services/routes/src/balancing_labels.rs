@@ -1,7 +1,8 @@
 //! Effects of the labels `Sticky`, `SidecarBackup` and `OnUnhealthy` on routes.
 //!
-//! They follow from the records alone, so all hosts agree, whichever instances each of them reaches. A service has `Sticky`
-//! and `OnUnhealthy` as soon as one of its instances has the label. Of different values, that of the oldest applies.
+//! The effects depend only on the records, so all hosts agree, whichever instances each can reach.
+//! `Sticky` and `OnUnhealthy` apply to a service as soon as one of its instances has the label. If
+//! values differ, the oldest instance's wins.
 
 use catalog::{ClaimState, Port, Service, Status, Sticky};
 use serde::{Deserialize, Serialize};
@@ -9,13 +10,14 @@ use xxhash_rust::xxh3::xxh3_64;
 
 use super::{Endpoint, PortKey, port_ownership::Rank};
 
-/// Treatment of the clients of a route. Only the built-in proxy serves a route that has one.
+/// A route's load-balancing settings. Only the built-in proxy serves a route that has them.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Balancing {
-    /// `None` also if the label does not suit the mode.
+    /// The session affinity; `None` if it is not set or does not suit the proxy mode.
     pub sticky: Option<Sticky>,
-    /// Whether connections last only while their instance is in [`Routes::lasting`](super::Routes::lasting).
+    /// Whether connections are closed once their instance leaves
+    /// [`Routes::lasting`](super::Routes::lasting).
     pub closes: bool,
     /// Draining instances, which get the requests whose cookies name them.
     pub draining: Vec<Endpoint>,
@@ -48,7 +50,8 @@ impl Balancing {
         })
     }
 
-    /// Whether one instance may be the primary. Without the other two labels, only a backup gives a route these settings.
+    /// Whether the service may have a primary and backups. If neither `Sticky` nor `OnUnhealthy` is
+    /// set, these settings can only come from a backup instance.
     pub fn has_roles(&self) -> bool {
         self.closes || self.sticky.is_none() || !self.standby.is_empty()
     }
@@ -61,7 +64,8 @@ impl Balancing {
     }
 }
 
-/// Whether an instance is a backup, and a healthy primary or an older healthy backup serves one of its ports.
+/// Whether an instance is on standby: it is a backup, and a healthy primary or an older healthy
+/// backup serves one of its ports.
 pub(super) fn stands_by<'a>(
     instance: &Service,
     mut others: impl Iterator<Item = &'a Service>,
@@ -81,7 +85,7 @@ pub(super) fn share_a_port(one: &Service, other: &Service) -> bool {
     offered(one).any(|own| offered(other).any(|port| port == own))
 }
 
-/// Whether the status of an instance lets its connections go on.
+/// Whether the instance's status allows its open connections to continue.
 pub(super) fn keeps_connections(instance: &Service) -> bool {
     !matches!(instance.status, Status::Unhealthy | Status::Tombstone)
 }

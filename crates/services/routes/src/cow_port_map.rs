@@ -1,4 +1,4 @@
-//! Map from ports to shared values, made for versions that follow each other.
+//! A copy-on-write map from ports to shared values, optimised for successive versions.
 //!
 //! A copy shares all pages, and a change copies one. So the cost of a new version, and of finding its differences,
 //! depends little on the number of ports: with 10,000 ports, a `BTreeMap` copies 10,000 entries for each change.
@@ -12,7 +12,7 @@ use std::{
 
 use catalog::merge_join_by;
 
-/// Ports of a page. 10,000 ports in a row fill 157 pages.
+/// Number of ports per page. 10,000 consecutive ports fill 157 pages.
 const PAGE_PORTS: u16 = 64;
 
 type Page<T> = BTreeMap<u16, Arc<T>>;
@@ -20,7 +20,7 @@ type Page<T> = BTreeMap<u16, Arc<T>>;
 /// Values by port, in the order of the ports.
 #[derive(Debug)]
 pub struct PortMap<T> {
-    /// Pages by number. None is empty.
+    /// Pages by page number. No page is empty.
     pages: BTreeMap<u16, Arc<Page<T>>>,
 }
 
@@ -163,7 +163,7 @@ impl<T, const N: usize> From<[(u16, Arc<T>); N]> for PortMap<T> {
     }
 }
 
-/// Value of a port that is known to have one.
+/// Panics if the port has no value.
 impl<T> Index<&u16> for PortMap<T> {
     type Output = Arc<T>;
 

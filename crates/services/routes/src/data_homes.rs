@@ -8,10 +8,12 @@ use super::{Exclusion, NamedServices, instance_token};
 
 /// Maximum number of hosts that a problem names.
 const HOSTS_MAX: usize = 4;
-/// Part of the problems that put data at risk. An alert selects its failures.
+/// The component name of problems that put data at risk. An alert matches the failures with this
+/// name.
 pub const DATA_PART: &str = "data";
 
-/// Identity of a home, the same in all versions. No ID of an instance has the slash of `PROJECT/SERVICE`.
+/// Returns a token that identifies a home, stable across versions. It cannot collide with an
+/// instance token, as no instance ID contains the slash of `PROJECT/SERVICE`.
 pub(super) fn token(service: &str, host: &str) -> u64 {
     instance_token(host, service)
 }
@@ -67,7 +69,7 @@ pub(super) fn divided_callers(services: &NamedServices, host: &LocalHost) -> Vec
     problems
 }
 
-/// The remedy for a service whose home is no member.
+/// Returns the remedy for a service whose home is no longer a cluster member.
 pub fn restore_advice(service: &str) -> String {
     let (_, name) = service.rsplit_once('/').unwrap_or_default();
     format!(
@@ -77,7 +79,8 @@ pub fn restore_advice(service: &str) -> String {
     )
 }
 
-/// A forced copy that serves alone. It looks like a restore until the home returns.
+/// Describes a forced copy that serves while the home is away. It looks like a restore until the
+/// home returns.
 fn copy_without_home(service: &str, copy: &str, home: &str) -> Problem {
     Problem::warning(DATA_PART, format!("callers of {service} reach a copy on {copy}, but its data is on {home}"))
         .about(service)

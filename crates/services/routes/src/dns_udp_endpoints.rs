@@ -1,4 +1,5 @@
-//! UDP endpoints of services for DNS, whose clients contact an instance directly. So ports have no owner here.
+//! The UDP endpoints of services, for DNS answers. DNS clients contact an instance directly, so
+//! port ownership does not apply.
 
 use std::{collections::BTreeMap, net::IpAddr};
 

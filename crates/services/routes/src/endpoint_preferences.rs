@@ -1,4 +1,5 @@
-//! Preferences of this host among the endpoints of its routes: for hosts that it reaches, and for [near](super::locality) ones.
+//! This host's preferences among the endpoints of its routes: it prefers hosts that it can reach,
+//! and [nearby](super::locality) ones.
 
 use std::{collections::BTreeMap, time::Instant};
 
@@ -20,13 +21,13 @@ pub(super) enum RouteKey {
 #[derive(Debug, Default)]
 pub(super) struct Preferences {
     by_route: BTreeMap<RouteKey, Preference>,
-    /// Present while there are such routes.
+    /// The cluster's topology. Only set while some route has a preference.
     surroundings: Option<Surroundings>,
 }
 
 impl Preferences {
-    /// Divides the traffic of a route, and moves the endpoints that get none to the reserve. While near instances return,
-    /// the result is the route with its final weights.
+    /// Weights a route's endpoints, and moves those that get no traffic to the reserve. While
+    /// traffic ramps back up to nearby instances, returns the route with its final weights.
     pub(super) fn arrange(
         &mut self,
         key: RouteKey,
@@ -72,7 +73,7 @@ impl Preferences {
         let mut after_return = route.clone();
         preference.update(route, around, now);
         preference.next_step(now)?;
-        // A new preference knows of no return, so it gives the route its final weights.
+        // A new preference has no ramp-up in progress, so it yields the final weights.
         Preference::new(policy, &mut after_return, around);
         Some(after_return)
     }
@@ -81,7 +82,7 @@ impl Preferences {
         self.by_route.remove(key);
     }
 
-    /// Routes whose preference depends on changed members, or on the time.
+    /// Returns the routes to recompute, because the topology changed or a ramp-up is in progress.
     pub(super) fn due(&mut self, snapshot: &Snapshot, now: Instant) -> Vec<RouteKey> {
         if self.by_route.is_empty() {
             self.surroundings = None;
@@ -98,7 +99,7 @@ impl Preferences {
         routes.map(|(key, _)| key.clone()).collect()
     }
 
-    /// Time of the next step of any return.
+    /// Time of the next step of any ramp-up.
     pub(super) fn next_step(&self, now: Instant) -> Option<Instant> {
         let preferences = self.by_route.values();
         preferences

@@ -1,4 +1,5 @@
-//! The ports to which this host leads guests: those of its own instances, and those of other hosts that a guest cannot reach.
+//! The ports to which this host forwards guests: those of its own instances, and those on other
+//! hosts that a guest cannot reach.
 //!
 //! A guest names a port by its tag, as members do. It derives the tags from the same records.
 
@@ -28,10 +29,12 @@ pub(super) fn guest_targets(
             continue;
         }
         let is_here = instance.hostname == hostname;
-        // The published port of any other instance may belong to another service by now.
+        // Unless a remote instance is alive or draining, its published port may belong to another
+        // service by now.
         let is_usable = is_here || matches!(instance.status, Status::Alive | Status::Draining);
         for ((protocol, _), offered) in offer.ports() {
-            // The end of a tunnel knows the service of a port.
+            // A fallback is safe through a tunnel, because the receiving host verifies the port's
+            // service.
             let is_fallback = instance.traits.is_fallback() && offered.destination.tunnel.is_some();
             if !is_usable && !is_fallback {
                 continue;

@@ -30,7 +30,8 @@ pub(super) fn target(
     })
 }
 
-/// Returns the address in the record of the port that this host reaches at `way`: the reverse of [`LocalHost::way_to`].
+/// Returns the announced address of the port that this host reaches at `way`. The inverse of
+/// [`LocalHost::way_to`].
 pub fn announced_address(service: &Service, protocol: Protocol, way: SocketAddr) -> SocketAddr {
     let ports = service.port_list().iter();
     let ports = ports.filter(|port| port.port == way.port() && port.protocol() == Some(protocol));
@@ -46,13 +47,13 @@ pub(super) fn is_host_address(ip: &IpAddr) -> bool {
     !(ip.is_unspecified() || ip.is_multicast() || broadcast)
 }
 
-/// Includes IPv4 loopback addresses written as IPv6.
+/// Whether `ip` is a loopback address, including IPv4-mapped IPv6 ones.
 pub fn is_loopback(ip: &IpAddr) -> bool {
     ip.to_canonical().is_loopback()
 }
 
-/// Whether a public port is open at an address that every host has for itself, and so is meant for its own host.
-/// `is_loopback_shared` states that all hosts are on one machine.
+/// Whether a public port is bound to a host-local address, such as loopback, and so only reachable
+/// from its own host. `is_loopback_shared` means that all hosts are on one machine.
 pub(super) fn is_host_only(
     port: &Port,
     target: Target,

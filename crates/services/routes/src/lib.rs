@@ -14,16 +14,18 @@
 //!    mode it has a route without endpoints, which data planes answer with 503; in tcp mode it has no route.
 //!    Instances of silent hosts are endpoints only if there are no others.
 //!
-//! The result depends neither on refresh timestamps nor on the order of arrival, so every host derives the
-//! same routes from the same records, with three exceptions. Only its own host can route to a claim at an address that
-//! every host has for itself: a loopback address, that of Docker's bridge, or that of the services. Services can prefer
-//! near instances ([`locality`], [`loopback_instances`]), and all prefer hosts that this one reaches.
-//! Private ports of other hosts, and all their ports if one of the two hosts is private, are reached through [`tunnels`].
-//! And each host decides the [placement](port_placement) of a port. The real port may differ between instances, and an instance may offer one
-//! ServicePort at several addresses.
+//! The result depends neither on refresh timestamps nor on the order of arrival, so every host
+//! derives the same routes from the same records, with these exceptions. A claim at a host-local
+//! address (loopback, Docker's bridge, or the bind address of services) is only routed on its own
+//! host. Services can prefer nearby instances ([`locality`], [`loopback_instances`]), and all
+//! prefer hosts that this one can reach. Private ports of other hosts, and all their ports if
+//! either host is private, are reached through [`tunnels`]. And each host decides the
+//! [placement](port_placement) of a port. The real port may differ between instances, and an
+//! instance may offer one ServicePort at several addresses.
 //!
-//! The services of projects have [named routes](project_routes). Of those with data, only the instances on their [home](catalog::Homes) count.
-//! Labels can change the [balancing](balancing_labels) of a route.
+//! Project services have [named routes](project_routes). For a stateful one, only the instances on
+//! its [home](catalog::Homes) count. Labels can change the [load balancing](balancing_labels) of a
+//! route.
 
 mod balancing_labels;
 mod cow_port_map;
@@ -85,19 +87,21 @@ pub struct Routes {
     pub udp: PortMap<Route>,
     /// Routes of the services of projects.
     pub named: Arc<NamedServices>,
-    /// The ports of their single instances.
+    /// Prometheus scrape targets: the ports of each individual instance of a project.
     pub scrapes: Arc<ScrapeTargets>,
-    /// Tokens of the instances that may keep their connections, of the services with `OnUnhealthy=close`. It is no part of a
-    /// route, since connections outlast routes.
+    /// For services with `OnUnhealthy=close`, the tokens of the instances that may keep their
+    /// connections. Stored outside the routes, since connections outlive routes.
     pub lasting: Arc<BTreeSet<u64>>,
-    /// Addresses that instances in `lasting` have left, with their tokens. Connections to them have to close.
+    /// Former addresses of the instances in `lasting`, with their tokens. Connections to these
+    /// addresses must be closed.
     pub former_addresses: Arc<BTreeSet<(u64, IpAddr)>>,
     /// A [`Route::home_token`] for each recorded home. Connections to a home last as long as its token, whatever its health.
     pub homes: Arc<BTreeSet<u64>>,
-    /// Vacant ports in tcp mode, which have no route. Their clients have to be refused: a program of this host may listen
-    /// at the number.
+    /// Vacant ports in tcp mode, which have no route. Their clients must be refused explicitly,
+    /// since a process on this host may listen on the same port number.
     pub vacant: Arc<BTreeMap<PortKey, Placement>>,
-    /// Routes that TCP ports will have once their returning near instances get their full part.
+    /// The routes that TCP ports will have once traffic has fully ramped back up to their nearby
+    /// instances.
     pub after_return: PortMap<Route>,
     /// Instances that are not routed although they offer a ServicePort, with the reason: alive ones, and others whose port
     /// or mode belongs to other instances. Sorted.
@@ -107,8 +111,8 @@ pub struct Routes {
     pub host: Option<IpAddr>,
     /// Keys and targets of tunnels.
     pub tunnels: Arc<Tunnels>,
-    /// Version. It grows with each change, also across agent restarts, so that a data plane can identify its
-    /// routes.
+    /// Version of the routes. It increases with each change, even across agent restarts, so that a
+    /// data plane can tell which routes it has.
     pub number: u64,
 }
 
@@ -124,24 +128,24 @@ pub struct Route {
     pub mode: ProxyMode,
     /// Alive instances, ordered by host, ID and address, without duplicates. In tcp mode never empty.
     pub endpoints: Vec<Endpoint>,
-    /// Alive instances that get requests only when none of the endpoints answers, because those are nearer or this host
-    /// cannot connect to theirs.
+    /// Alive instances that only get requests when no endpoint responds, because the endpoints are
+    /// nearer or this host cannot connect to these instances' hosts.
     pub reserve: Vec<Endpoint>,
     /// Instances of [silent hosts](catalog::SilentHost) for which clients wait. They are also the endpoints if the route has no
     /// others; otherwise only their sticky sessions wait.
     pub silent: Vec<Endpoint>,
-    /// The proxy of this host that serves the port, and the way to it.
+    /// Which proxy on this host serves the port, and how clients reach that proxy.
     pub placement: Placement,
     /// Whether an instance has a private port or needs a tunnel, healthy or not. Only the built-in proxy serves such routes.
     pub is_private: bool,
     /// Present if an instance has `Sticky`, `SidecarBackup` or `OnUnhealthy`.
     pub balancing: Option<Box<Balancing>>,
-    /// The recorded home of the service, if it has data.
+    /// The recorded home of the service, if it is stateful.
     pub home: Option<String>,
 }
 
 impl Route {
-    /// Whether the built-in proxy serves it beside HAProxy or Envoy.
+    /// Whether the built-in proxy must serve this route, even if HAProxy or Envoy is in use.
     pub fn needs_builtin(&self) -> bool {
         self.placement.needs_builtin()
     }
@@ -164,7 +168,8 @@ impl Route {
         route
     }
 
-    /// The entry of [`Routes::homes`] with which the connections to an endpoint end, if that is on the home.
+    /// If `endpoint` is on the service's home, returns that home's token. Connections to the
+    /// endpoint are closed when the token leaves [`Routes::homes`].
     pub fn home_token(&self, endpoint: &Endpoint) -> Option<u64> {
         let home = self
             .home
@@ -211,7 +216,8 @@ impl Endpoint {
         instance_token(&self.hostname, &self.id)
     }
 
-    /// Identity for connections and counters. Instances at one address of one container have the same.
+    /// The key for connection pools and counters. Instances at the same address of the same
+    /// container share it.
     pub fn destination(&self) -> Destination {
         Destination {
             address: self.address,
@@ -220,7 +226,8 @@ impl Endpoint {
         }
     }
 
-    /// Whether other programs can use its address: it needs no tunnel, and the port behind `port` is not private.
+    /// Whether external clients can use the endpoint's address: it needs no tunnel, and the real
+    /// port behind `port` is not private.
     pub fn is_public(&self, (protocol, port): PortKey, snapshot: &Snapshot) -> bool {
         let record = snapshot.service(&self.hostname, &self.id);
         let real = record.and_then(|record| record.port_for_service_port(port, protocol));
@@ -256,17 +263,17 @@ pub enum ExclusionReason {
     UnknownMode(String),
     /// The mode (given here) differs from that of the service.
     ModeDiffers(ProxyMode),
-    /// The IP of the port (given as text) is empty, not an address, or not the address of a single host.
+    /// The port's IP (given as text) is empty, not an address, or not the address of a single host.
     NoAddress(String),
-    /// The IP of the port is an address of another host that every host has for itself.
+    /// The port is on another host, at a host-local address such as loopback.
     OnLoopback(String),
     /// The real port is 0.
     NoPort,
-    /// It needs a tunnel, and one of the two hosts has no gossip key.
+    /// The instance needs a tunnel, but one of the two hosts has no gossip key.
     NoKey,
-    /// It needs a tunnel, and its host accepts none.
+    /// The instance needs a tunnel, but its host accepts none.
     NoTunnel,
-    /// It stores data, and the home of its service is this other host.
+    /// The instance is stateful, and its service's home is this other host.
     SecondCopy(String),
 }
 
@@ -374,8 +381,8 @@ impl Routes {
         };
     }
 
-    /// Returns the routes that the built-in proxy serves beside HAProxy or Envoy: those of UDP ports, and of TCP ports
-    /// that are private or at which the other one must not listen.
+    /// Returns the routes that the built-in proxy serves alongside HAProxy or Envoy: all UDP ports,
+    /// and the TCP ports that are private or on which the external proxy must not listen.
     #[must_use]
     pub fn fallback(&self) -> Self {
         let mut vacant = BTreeMap::clone(&self.vacant);
@@ -416,7 +423,8 @@ impl Routes {
         routes
     }
 
-    /// Returns the routes without the steps in which the part of returning near instances grows.
+    /// Returns the routes with the final weights of any ramp-up to nearby instances, skipping the
+    /// intermediate steps.
     #[must_use]
     pub fn with_final_weights(&self) -> Self {
         let mut routes = self.clone();

@@ -1,15 +1,17 @@
-//! Preference for near instances, for services that ask for it.
+//! Locality-aware load balancing, for services that ask for it.
 //!
-//! **Rule:** requests go to the nearest instances, but no instance gets more than twice its even share. The rest goes to
-//! the next ones.
+//! **Rule:** requests go to the nearest instances, but no instance gets more than twice its even
+//! share. The excess spills over to the next nearest.
 //!
-//! The even share is that of an instance if all hosts send equally many requests and all instances share them by weight.
-//! So the preference yields when few near instances are healthy, and no host needs to know the load of another: each
-//! calculates what all hosts send, in growing [circles](Circles) around them. The instances in a circle first answer the
-//! hosts in it, as far as the smaller circles have left requests and room. Instances that get no requests are the
-//! reserve: a data plane uses them when none of the others answers.
+//! An instance's even share is what it would get if all hosts sent equally many requests, spread
+//! over all instances by weight. So the preference weakens when few nearby instances are healthy,
+//! and no host needs to know another's load: each computes what all hosts send, in widening
+//! [locality tiers](Circles) (host, zone, region, cluster). The instances in a tier first serve
+//! that tier's hosts, as far as the narrower tiers have left requests and capacity. Instances that
+//! get no requests are the reserve, which a data plane uses when no other instance responds.
 //!
-//! When near instances return, their part grows over [`RETURN_TIME`]. When they leave, the change is immediate.
+//! When nearby instances come back, their share ramps up over [`RETURN_TIME`]. When they leave, the
+//! change is immediate.
 
 use std::{
     collections::BTreeMap,
@@ -24,38 +26,39 @@ use super::{Endpoint, Route};
 
 /// Maximum load of an instance, in even shares.
 const OVERLOAD_MAX: f64 = 2.0;
-/// Room that counts for an instance without any, as part of its limit: the others may only just return.
+/// Capacity assumed for a full instance, as a fraction of its limit, since the other instances may
+/// only be ramping up.
 const ROOM_MIN: f64 = 1e-6;
-/// Smallest part of the requests for which a distance is used.
+/// A distance whose share of the requests is at most this gets none.
 const PART_MIN: f64 = 0.001;
-/// Time within which the part of near instances grows to its full size after their return, and number of steps.
+/// Duration of the ramp-up to nearby instances that have come back, and its number of steps.
 const RETURN_TIME: Duration = Duration::from_secs(10);
 const RETURN_STEPS: u32 = 5;
-/// Largest weight of an endpoint, and approximate sum of all, if the parts determine the weights. The kernel has 1,024
-/// turns for a service.
+/// Maximum weight of an endpoint, and the approximate sum of all weights, when weights are computed
+/// from the shares. The kernel has 1,024 round-robin slots per service.
 const WEIGHT_MAX: f64 = 255.0;
 const WEIGHTS_SUM: f64 = 1000.0;
 /// Degrees of distance: on the same host, in the same zone, in the same region, elsewhere.
 const LEVELS: usize = 4;
 
-/// Part of the requests for the instances up to each distance.
+/// Cumulative share of the requests that goes to the instances within each distance.
 type Parts = [f64; LEVELS];
 
-/// The host itself, its zone, its region and the cluster, by number. Without a known zone or region, the next smaller
-/// circle has its place.
+/// The IDs of a host's locality tiers: the host itself, its zone, its region and the cluster. An
+/// unknown zone or region is replaced by the next narrower tier.
 type Circles = [usize; LEVELS];
-/// The circle of all hosts, and one without any.
+/// The IDs of the tier that contains all hosts, and of an empty one.
 const CLUSTER: usize = 0;
 const NOBODY: usize = 1;
 
-/// Hosts of the cluster by their places.
+/// The cluster's hosts, grouped into locality tiers.
 #[derive(Debug)]
 pub(super) struct Surroundings {
-    /// State of the members that this was made of.
+    /// The version of the membership from which this was built.
     pub(super) topology: u64,
     hostname: Arc<str>,
     circles: BTreeMap<Arc<str>, Circles>,
-    /// Number of hosts in each circle.
+    /// Number of hosts in each tier, by tier ID.
     hosts: Vec<f64>,
 }
 
@@ -101,14 +104,14 @@ impl Surroundings {
         }
     }
 
-    /// Circles that matter for this policy.
+    /// Returns a host's locality tiers, as far as they matter for this policy.
     fn circles(&self, hostname: &str, policy: LocalityPolicy) -> Circles {
         // The records of a host can arrive before it is a member.
         let unknown = [NOBODY, NOBODY, NOBODY, CLUSTER];
         let circles = self.circles.get(hostname).copied().unwrap_or(unknown);
         match policy {
             LocalityPolicy::Host => circles,
-            // A host of unknown zone is no zone.
+            // Ignore the host tier. A host with an unknown zone does not form a zone of its own.
             LocalityPolicy::Zone => {
                 circles.map(|circle| if circle == circles[0] { NOBODY } else { circle })
             }
@@ -116,17 +119,17 @@ impl Surroundings {
     }
 }
 
-/// State of one route with a preference.
+/// The locality state of one route.
 #[derive(Debug)]
 pub(super) struct Preference {
     pub(super) policy: LocalityPolicy,
     parts: Parts,
-    /// Return of near instances that is going on: its start, and the parts before.
+    /// The ramp-up in progress: its start time, and the shares before it.
     returning: Option<(Instant, Parts)>,
 }
 
 impl Preference {
-    /// Divides the endpoints of a new route.
+    /// Weights the endpoints of a new route by locality.
     pub(super) fn new(policy: LocalityPolicy, route: &mut Route, around: &Surroundings) -> Self {
         let division = Division::of(policy, route, around);
         let parts = division.parts;
@@ -138,7 +141,7 @@ impl Preference {
         }
     }
 
-    /// Divides the endpoints of a changed route.
+    /// Reweights the endpoints of a changed route, ramping up gradually to nearby instances.
     pub(super) fn update(&mut self, route: &mut Route, around: &Surroundings, now: Instant) {
         let division = Division::of(self.policy, route, around);
         let wanted = division.parts;
@@ -155,7 +158,7 @@ impl Preference {
             for ((part, before), wanted) in self.parts.iter_mut().zip(before).zip(wanted) {
                 *part = wanted.min(before + (wanted - before).max(0.0) * progress);
             }
-            // Everything is somewhere.
+            // The widest tier always covers all requests.
             self.parts[LEVELS - 1] = 1.0;
         } else {
             self.returning = None;
@@ -164,7 +167,7 @@ impl Preference {
         division.apply(route, &self.parts, around);
     }
 
-    /// Time of the next step of a return.
+    /// Time of the next ramp-up step.
     pub(super) fn next_step(&self, now: Instant) -> Option<Instant> {
         let (since, _) = self.returning?;
         let step = RETURN_TIME / RETURN_STEPS;
@@ -173,19 +176,19 @@ impl Preference {
     }
 }
 
-/// An endpoint, seen from this host. Requests are counted in those of one host.
+/// An endpoint as seen from this host. Load is measured in units of one host's requests.
 struct Candidate {
     endpoint: Endpoint,
     circles: Circles,
     distance: usize,
-    /// Requests that it gets from the circles so far, and those that it can still get.
+    /// The load assigned to the endpoint so far, and its remaining capacity.
     load: f64,
     room: f64,
-    /// Requests that it can get from this host, later those that it gets.
+    /// First the endpoint's capacity for this host's requests, later the share that it gets.
     share: f64,
 }
 
-/// Division of the requests between the endpoints of a route, by the rule above.
+/// The distribution of requests over a route's endpoints, by the rule in the module documentation.
 struct Division {
     candidates: Vec<Candidate>,
     parts: Parts,
@@ -215,10 +218,10 @@ impl Division {
             }
         };
         let mut candidates: Vec<Candidate> = endpoints.into_iter().map(candidate).collect();
-        // Requests of this host that no circle has answered yet.
+        // The fraction of this host's requests that no tier has taken yet.
         let mut left = if candidates.is_empty() { 0.0 } else { 1.0 };
         let parts = std::array::from_fn(|level| {
-            // Requests that wait in each circle, and the room for them.
+            // For each tier: the unassigned requests, and the remaining capacity.
             let mut circles = BTreeMap::<usize, (f64, f64)>::new();
             for candidate in &candidates {
                 let circle = candidate.circles[level];
@@ -248,7 +251,7 @@ impl Division {
         Self { candidates, parts }
     }
 
-    /// Gives each endpoint its weight. Those without one are the reserve.
+    /// Sets each endpoint's weight. Endpoints with weight zero become the reserve.
     fn apply(mut self, route: &mut Route, parts: &Parts, around: &Surroundings) {
         let mut given = 0.0;
         for (level, part) in parts.iter().enumerate() {
@@ -286,7 +289,7 @@ impl Division {
             let weight = if candidate.share == 0.0 {
                 0
             } else if most <= least * 1.001 {
-                // Instances that share by their own weights keep them.
+                // If the shares are proportional to the configured weights, keep those.
                 endpoint.weight
             } else {
                 (candidate.share / unit + threshold(&around.hostname, &endpoint)) as u8
@@ -303,8 +306,8 @@ impl Division {
     }
 }
 
-/// Fraction from 0 to 1 that is added to a weight before its decimals are cut off. It differs between hosts: together
-/// they give each endpoint its share, also if that is less than the smallest weight.
+/// Returns a fraction from 0 to 1 to add to a weight before truncating it. It differs between
+/// hosts, so that together they give each endpoint its share, even one below the smallest weight.
 fn threshold(hostname: &str, endpoint: &Endpoint) -> f64 {
     let mut hasher = DefaultHasher::new();
     (hostname, &endpoint.hostname, &endpoint.id).hash(&mut hasher);
@@ -318,7 +321,8 @@ mod tests {
 
     use super::*;
 
-    /// Hosts as seen from `own`, in the zone of their first letter. Those of zone `x` do not know theirs.
+    /// Builds the topology as seen from `own`. A host's zone is the first letter of its name; `x`
+    /// means unknown.
     fn cluster_of(own: &str, names: &[&str]) -> Surroundings {
         let mut state = State::new(own, "test");
         let now = Now {
@@ -385,9 +389,11 @@ mod tests {
             (Zone, &SIX[..], (vec![("a1", 50), ("a2", 50)], 4)),
             (Host, &SIX, (vec![("a1", 100)], 5)),
             (Host, &SIX[1..], (vec![("a2", 100)], 4)),
-            // One of the two has failed: its even share is a fifth, and a third of the hosts are in the zone.
+            // One of the zone's two instances has failed: the even share is a fifth, and a third of
+            // the hosts are in the zone.
             (Zone, &SIX[1..], (vec![("a2", 100)], 4)),
-            // The only one in the zone, among eleven: no more than 2/11 of 6 hosts' requests, for two hosts.
+            // The zone's only instance, out of eleven, takes at most 2/11 of six hosts' requests,
+            // while two hosts are in the zone.
             (Zone, &eleven, (of_eleven, 0)),
             (Zone, &["b1", "c2"], (vec![("b1", 50), ("c2", 50)], 0)),
         ] {
@@ -439,7 +445,7 @@ mod tests {
         }
     }
 
-    /// Requests to each endpoint from all hosts, in those of one host.
+    /// Returns each endpoint's total load from all hosts, in units of one host's requests.
     fn loads(policy: LocalityPolicy, hosts: &[&str], route: &Route) -> Vec<f64> {
         let mut loads = vec![0.0; route.endpoints.len()];
         for host in hosts {
@@ -468,7 +474,7 @@ mod tests {
         let (shares, _) = shares(&seen);
         let own = shares.iter().find(|share| share.0 == "a0").unwrap().1;
         assert!((77..=83).contains(&own), "{own} %, not 80 %");
-        // The hosts leave out different ones.
+        // Each host leaves out different endpoints, so the load evens out.
         let loads = loads(LocalityPolicy::Host, &hosts, &route);
         assert!(
             loads.iter().all(|load| (0.2..0.85).contains(load)),

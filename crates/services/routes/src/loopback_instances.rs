@@ -7,7 +7,8 @@ use catalog::{ClaimState, LocalityPolicy, Port};
 
 use super::{Balancing, Endpoint, Route, offered_ports::Claim, port_ownership::Rank};
 
-/// Applies the rule to a route of the host `hostname`, unless the labels of its service spread the clients in another way.
+/// Prefers `hostname`'s own loopback instance in a route, unless the service's labels ask for
+/// another distribution.
 pub(super) fn prefer_own(route: &mut Route, claims: &[Claim], hostname: &str) {
     let is_on_loopback = |endpoint: &Endpoint| {
         let address = endpoint.destination().instance();
@@ -29,7 +30,8 @@ pub(super) fn prefer_own(route: &mut Route, claims: &[Claim], hostname: &str) {
     route.reserve.extend(foreign);
 }
 
-/// Whether a hash chooses the instance, or the oldest one has the `Locality` `any` or `zone`.
+/// Whether a hash chooses the instance, or the oldest instance has `Locality` set to `any` or
+/// `zone`.
 fn is_spread(route: &Route, claims: &[Claim]) -> bool {
     let instances = claims.iter().map(|claim| &*claim.service);
     let oldest = instances.min_by_key(|instance| Rank::of(ClaimState::Holding, instance));

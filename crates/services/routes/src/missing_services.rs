@@ -1,7 +1,7 @@
-//! The one rule by which an agent says "no host runs" a service. Pure.
+//! Decides when an agent reports that "no host runs" a service. Pure.
 //!
-//! It begins with this host's stand-ins, so it costs nothing while their services have instances. A service that nothing waits
-//! for, such as one that has done its work, is not missing.
+//! Only the services of this host's stand-ins are considered, so this costs nothing while they have
+//! instances. A service that nothing waits for, such as a finished job, is not missing.
 
 use std::collections::BTreeSet;
 
@@ -31,9 +31,11 @@ fn missing(name: &str) -> Problem {
         .run(format!("sidecar explain {}", shell_word(name)))
 }
 
-/// No record shows a service for long whose home has left or was forgotten, unlike one of a dead host.
+/// Reports a service whose home has left the cluster or was forgotten. Unlike a dead host's
+/// records, such a host's records soon disappear.
 fn departed_home(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
-    // Without a key, it is this host that is outside of the cluster. Advice to restore the data would split it.
+    // Without a gossip key, it is this host that is outside the cluster. Advice to restore the data
+    // would then create a second copy.
     if host.tunnel_keys.is_empty() {
         return None;
     }
@@ -48,7 +50,7 @@ fn departed_home(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Pr
 
 fn misnamed(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem> {
     let services = host.projects.awaited.get(name)?;
-    // A service that was stopped has the right name.
+    // A service that is listed but stopped is not misnamed.
     if snapshot.listed().any(|record| record.name == name) {
         return None;
     }
@@ -64,7 +66,8 @@ fn misnamed(name: &str, host: &LocalHost, snapshot: &Snapshot) -> Option<Problem
     Some(other_project(name, &other.name, &other.hostname))
 }
 
-/// Only a warning, since hosts are deployed in any order.
+/// Reports a missing service that containers are waiting for. Only a warning, since hosts are
+/// deployed in any order.
 fn awaited(name: &str) -> Problem {
     missing(name)
         .demoted()

@@ -26,9 +26,9 @@ pub(super) struct ServiceInstances {
     /// Claims of UDP ports, and of TCP ports by the instances with the service's mode.
     pub(super) claims: BTreeMap<PortKey, Vec<Claim>>,
     pub(super) excluded: Vec<Exclusion>,
-    /// Its part of [`Routes::lasting`](super::Routes::lasting).
+    /// This service's entries in [`Routes::lasting`](super::Routes::lasting).
     pub(super) lasting: Vec<u64>,
-    /// Its part of [`Routes::former_addresses`](super::Routes::former_addresses).
+    /// This service's entries in [`Routes::former_addresses`](super::Routes::former_addresses).
     pub(super) former_addresses: Vec<(u64, IpAddr)>,
     /// See [`NamedService::home`].
     home: Option<String>,
@@ -39,11 +39,11 @@ pub(super) struct ServiceInstances {
 #[derive(Debug)]
 pub(super) struct Offer {
     pub(super) service: Arc<Service>,
-    /// Present if its host is [silent](catalog::SilentHost).
+    /// Set if the instance's host is [silent](catalog::SilentHost).
     pub(super) silence: Option<Silence>,
     pub(super) mode: Option<ProxyMode>,
     pub(super) addresses: Vec<(PortKey, OfferedPort)>,
-    /// Named ports, by their own numbers.
+    /// Named ports, by their port number in the container.
     named: Vec<(PortKey, OfferedPort)>,
     /// ServicePorts that none of the instance's ports can serve.
     pub(super) rejected: Vec<Exclusion>,
@@ -66,13 +66,14 @@ pub(super) struct OfferedPort {
 }
 
 impl ServiceInstances {
-    /// The offers of all instances but the second copies of its data.
+    /// Returns the offers of all instances, except second copies of the service's data.
     pub(super) fn served(&self) -> impl Iterator<Item = &Offer> + Clone {
         let offers = self.offers.iter();
         offers.filter(|offer| self.home_instead_of(&offer.service).is_none())
     }
 
-    /// Their instances, including those that this host cannot reach.
+    /// Returns the records behind [`Self::served`], including instances that this host cannot
+    /// reach.
     fn records(&self) -> impl Iterator<Item = &Service> + Clone {
         self.served().map(|offer| &*offer.service)
     }
@@ -83,8 +84,9 @@ impl ServiceInstances {
         (instance.traits.needs_home() && instance.hostname != home).then_some(home)
     }
 
-    /// Sets the home of the service. Without a `recorded` one, the oldest instance with data counts, as for agents of 0.4.0.
-    /// Health never does: a failed check must not lead clients to an empty database.
+    /// Sets the service's home. Without a `recorded` one, the host of the oldest stateful instance
+    /// is used, as in version 0.4.0. Health is ignored: a failed check must not send clients to an
+    /// empty database.
     pub(super) fn select_home(&mut self, recorded: Option<&str>) {
         let instances = self.offers.iter().map(|offer| &*offer.service);
         let copies = instances.filter(|instance| instance.traits.needs_home());
@@ -103,7 +105,8 @@ impl ServiceInstances {
     pub(super) fn route(&self, name: &str, protocol: Protocol, claims: &[Claim]) -> Route {
         let mut modes = claims.iter().filter_map(|claim| claim.service.mode());
         let first = modes.next().filter(|_| protocol == Protocol::Tcp);
-        // Only the claims of a named port can differ. Mode tcp carries every protocol, so none has to be left out.
+        // Only the claims of a named port can differ in mode. Use tcp then, which carries every
+        // protocol, so that no instance is left out.
         let mode = first
             .filter(|first| modes.all(|mode| mode == *first))
             .unwrap_or(ProxyMode::Tcp);
@@ -160,7 +163,8 @@ impl ServiceInstances {
         }
     }
 
-    /// Whether an instance is surely silent, and its clients go to another one. Those of a sticky service do not.
+    /// Whether an instance's host is confirmed silent and another instance takes its clients.
+    /// Clients of a sticky service are not moved.
     fn is_replaced(&self, offer: &Offer) -> bool {
         let replaces = |other: &Offer| {
             other.silence.is_none()
@@ -195,7 +199,8 @@ impl ServiceInstances {
         is_changed
     }
 
-    /// Returns the named routes, if an instance is part of a project. `arrange` applies the preferences of this host to each.
+    /// Returns the service's named routes, if any instance is part of a project. `arrange` applies
+    /// this host's preferences to each.
     pub(super) fn named(
         &self,
         name: &str,
@@ -222,7 +227,7 @@ impl ServiceInstances {
                 let mut service = service.clone();
                 if uses_fallbacks && accepts_as_fallback(&service, port) {
                     named.fallback_hosts.insert(service.hostname.clone());
-                    // Only this claim has the copy.
+                    // This changes a copy of the record, used only by this claim.
                     Arc::make_mut(&mut service).status = Status::Alive;
                 }
                 ports
@@ -289,20 +294,20 @@ impl ServiceInstances {
 }
 
 impl Offer {
-    /// Its ports with a ServicePort, and then the named ones.
+    /// Returns the instance's ports that have a ServicePort, followed by its named ports.
     pub(super) fn ports(&self) -> impl Iterator<Item = &(PortKey, OfferedPort)> {
         self.addresses.iter().chain(&self.named)
     }
 
-    /// The way from this host to one of its named ports, if there is one.
+    /// Returns where this host connects to reach one of the instance's named ports, if it can.
     pub(super) fn named_destination(&self, port: PortKey) -> Option<Destination> {
         let (_, offered) = self.named.iter().find(|(key, _)| *key == port)?;
         Some(offered.destination)
     }
 
-    /// Collects all claims that can receive traffic. An instance is reported as excluded from a ServicePort
-    /// only when it is alive and none of its ports can serve it. `destination` returns the way from this host to
-    /// a port.
+    /// Collects all claims that can receive traffic. An instance is reported as excluded from a
+    /// ServicePort only when it is alive and none of its ports can serve it. `destination` returns
+    /// where this host connects to reach a port.
     pub(super) fn of(
         service: &Arc<Service>,
         destination: impl Fn(&Port, Target) -> Result<Destination, ExclusionReason>,

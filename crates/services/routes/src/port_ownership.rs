@@ -1,15 +1,18 @@
 //! Ownership of ServicePorts, and of the mode of a service.
 //!
-//! A port belongs to a service, not to one of its containers. That depends on the past: which service had the port, and since
-//! when it has no instance. A host that joins later does not know the past, and clocks differ. So only the origin of a record
-//! judges the past ([`LocalClaims`]), and writes the result into the record as the [`ClaimState`] of each port. All hosts then derive
-//! the owner from the live records alone, by the functions of this file.
+//! A port belongs to a service, not to one of its containers. Ownership depends on history: which
+//! service had the port, and since when it has had no instance. A host that joins later does not
+//! know that history, and clocks differ. So only a record's origin evaluates the history
+//! ([`LocalClaims`]), and writes the result into the record as each port's [`ClaimState`]. All
+//! hosts then derive the owner from the live records alone, with the functions in this file.
 //!
-//! The strongest claim wins: by state, then by the age of its instance. Normally all claims but those of one service wait,
-//! and the age decides nothing. It decides between claims that were made without knowledge of each other, until the origin of
-//! the weaker one has seen the other, and against the claims of older agents and Go Sidecars, which never wait.
+//! The strongest claim wins: by state, then by the age of its instance. Normally all claims but one
+//! service's are waiting, so age is irrelevant. Age decides between claims that were made without
+//! knowing of each other, until the weaker one's origin has seen the other. It also decides against
+//! the claims of older agents and Go Sidecars, which never wait.
 //!
-//! The current status of an instance never counts: a failed check would route the owner's clients to another program.
+//! An instance's current health never counts: otherwise a failed check would route the owner's
+//! clients to another service.
 
 mod local_claims;
 mod reservations;
@@ -62,8 +65,9 @@ pub(super) fn mode<'a>(
     strongest(claims)?.1.mode()
 }
 
-/// Returns the reason to report for an instance that claims a port with this owner. A claim against another service is
-/// reported regardless of its health, so that the mistake shows before it has an effect.
+/// Returns why an instance that claims a port with this owner is excluded. A conflict with another
+/// service is reported even if the instance is unhealthy, so that the error shows before it has an
+/// effect.
 pub(super) fn exclusion(record: &Service, owner: Option<&str>) -> Option<ExclusionReason> {
     match owner {
         Some(owner) if owner == record.name => None,

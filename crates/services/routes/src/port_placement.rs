@@ -11,9 +11,10 @@
 //! | any other with such an instance, or with a `Balancing` beside these | `Builtin` | `Direct` |
 //! | any other | `AnyProxy` | `Direct` |
 //!
-//! A host that cannot redirect passes over the rows with `Redirected`.
+//! A host that cannot redirect packets skips the rows with `Redirected`.
 //!
-//! The built-in proxy prefers to *steer* its TCP ports where the host allows that, and then takes no number at all.
+//! Where the host allows it, the built-in proxy prefers to *steer* its TCP ports with BPF, and then
+//! does not bind the port number at all.
 //!
 //! The order in which proxies release and take a port is in `control::succession`.
 //!
@@ -40,18 +41,20 @@ pub enum Intake {
 /// Which proxy of this host serves a port, and how clients reach it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Placement {
-    /// None: a container or program of this host needs the number, and packets cannot be redirected.
+    /// No proxy serves the port: a local container or process needs the port number, and packets
+    /// cannot be redirected.
     Unserved,
-    /// HAProxy or Envoy, if the host has one and the port is of TCP. Otherwise the built-in proxy.
+    /// HAProxy or Envoy, if the host has one and the port is TCP. Otherwise the built-in proxy.
     AnyProxy {
-        /// The way of the built-in proxy. Its fallback is [`Intake::Direct`].
+        /// The built-in proxy's preferred interception mode. Its fallback is [`Intake::Direct`].
         preferred: Intake,
     },
-    /// The built-in proxy, also beside HAProxy or Envoy.
+    /// The built-in proxy, even if HAProxy or Envoy is in use.
     Builtin {
         /// [`Intake::Steered`], or the same as `fallback`.
         preferred: Intake,
-        /// The way if the kernel refuses to steer, and that of a released proxy that cannot.
+        /// The interception mode if the kernel refuses to steer, or for an older proxy release that
+        /// cannot.
         fallback: Intake,
     },
     /// HAProxy or Envoy. The built-in proxy gets this in place of `AnyProxy`, and follows the route only for its open
@@ -68,7 +71,7 @@ impl Default for Placement {
 }
 
 impl Placement {
-    /// Returns the placement at the built-in proxy that has this way only.
+    /// Returns a placement at the built-in proxy with only this interception mode.
     pub fn builtin(intake: Intake) -> Self {
         Self::Builtin {
             preferred: intake,
@@ -76,7 +79,8 @@ impl Placement {
         }
     }
 
-    /// Returns the same with steering as the preferred way, if the port gets a socket.
+    /// Makes steering the preferred interception mode, if the built-in proxy opens a socket for the
+    /// port.
     #[must_use]
     pub fn with_steering(mut self) -> Self {
         if let Self::AnyProxy { preferred } | Self::Builtin { preferred, .. } = &mut self {
@@ -85,7 +89,7 @@ impl Placement {
         self
     }
 
-    /// The way that the built-in proxy tries first; `None` if it opens no socket.
+    /// The interception mode that the built-in proxy tries first; `None` if it opens no socket.
     pub fn preferred(self) -> Option<Intake> {
         match self {
             Self::AnyProxy { preferred } | Self::Builtin { preferred, .. } => Some(preferred),
@@ -93,7 +97,7 @@ impl Placement {
         }
     }
 
-    /// The way of the built-in proxy without steering; `None` if it opens no socket.
+    /// The built-in proxy's interception mode without steering; `None` if it opens no socket.
     pub fn fallback(self) -> Option<Intake> {
         match self {
             Self::AnyProxy { .. } => Some(Intake::Direct),
@@ -113,20 +117,23 @@ impl Placement {
 pub(super) struct Claimant<'a> {
     pub(super) service: &'a Service,
     pub(super) destination: Destination,
-    /// Whether it runs on this host.
+    /// Whether the instance runs on this host.
     pub(super) is_here: bool,
-    /// Whether its service owns the port, and it has a private port or needs a tunnel.
+    /// Whether the instance's service owns the port, and the instance has a private port or needs a
+    /// tunnel.
     pub(super) makes_private: bool,
 }
 
-/// Use of the ServicePort's number by an instance.
+/// Whether an instance uses the ServicePort's number as its real port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum NumberUse {
-    /// It has another real port, or an address of its own.
+    /// The instance has a different real port, or its own IP address.
     None,
-    /// It has the number on this host, or on another one, which shows that a copy may start here.
+    /// The instance uses the number on this host, or on another host, which suggests that a copy
+    /// may start here.
     OnHost,
-    /// It listens at the very address of the service port, so the proxy could not connect to it.
+    /// The instance listens on the exact address of the service port, so the proxy could not
+    /// connect to it.
     AtBindAddress,
 }
 
@@ -145,9 +152,9 @@ pub(super) fn placement(
     let number_use = uses.max().unwrap_or(NumberUse::None);
     // A container that publishes the number must be able to start again at any time.
     let is_published = host.published.contains(&port) && number_use != NumberUse::AtBindAddress;
-    // The other proxy may listen at the number until it has these routes, or longer.
+    // HAProxy or Envoy may keep listening on the port until it has these routes, or longer.
     let is_held_by_other_proxy = needs_builtin && host.has_other_proxy && port.0 == Protocol::Tcp;
-    // The container that needed the number has probably stopped for a moment.
+    // Stay redirected: the container that needed the port number has probably only stopped briefly.
     let was_redirected = previous.and_then(Placement::fallback) == Some(Intake::Redirected);
     let is_needed =
         is_published || number_use == NumberUse::OnHost || is_held_by_other_proxy || was_redirected;
@@ -157,7 +164,7 @@ pub(super) fn placement(
         _ if needs_builtin => Placement::builtin(Intake::Direct),
         _ => Placement::default(),
     };
-    // Steering would take the clients of the agent itself, or of the instance.
+    // Do not steer if that would take connections meant for the agent itself or for the instance.
     let is_taken = host.agent_ports.contains(&port.1) || number_use == NumberUse::AtBindAddress;
     match host.can_steer && port.0 == Protocol::Tcp && !is_taken {
         true => placement.with_steering(),
@@ -198,7 +205,8 @@ mod tests {
 
     const PORT: PortKey = (Protocol::Tcp, 80);
 
-    /// Returns the placement of port 80 for one instance at `address`. `facts` are words for the other inputs.
+    /// Returns the placement of port 80 for one instance at `address`. `facts` is a space-separated
+    /// list of flags for the other inputs.
     fn place(address: &str, facts: &str) -> Placement {
         let has = |fact: &str| facts.split(' ').any(|word| word == fact);
         let address: SocketAddr = address.parse().unwrap();

@@ -1,4 +1,5 @@
-//! Problems of the Compose projects of this host that only the cluster's records explain. Pure.
+//! Problems of this host's Compose projects that can only be detected with the cluster's records.
+//! Pure.
 
 use std::collections::BTreeSet;
 
@@ -8,12 +9,13 @@ use sys::text::at_most;
 
 use super::{DATA_PART, NamedServices, missing_services};
 
-/// Part of the problem of a service whose hosts differ in its mode.
+/// The component name of the problem that a service's proxy mode differs between hosts.
 pub const MODE_PART: &str = "mode";
 /// Maximum number of hosts that a problem names.
 const HOSTS_MAX: usize = 4;
-/// The remedy for containers that differ from their project. It is no command: the agent does not know the user's `-f`, `-p`
-/// and profiles, and without them a command may replace production by the developers' file.
+/// The remedy for containers that differ from their project. It is deliberately not a command: the
+/// agent does not know the user's `-f`, `-p` and profiles, and without them a command could replace
+/// production with the development configuration.
 pub const REDEPLOY: &str = "deploy the project again, with its usual files and options";
 
 pub(super) fn problems(
@@ -22,7 +24,7 @@ pub(super) fn problems(
     snapshot: &Snapshot,
 ) -> Vec<Problem> {
     let local = &host.projects;
-    // The home counts also while the service is stopped there.
+    // The home counts even while the service is stopped there.
     let other_data_hosts = |name: &str| {
         let running = named.get(name).into_iter();
         let running = running.flat_map(|service| &service.data_hosts);
@@ -77,7 +79,8 @@ fn fallback(name: &str) -> Problem {
     )
 }
 
-/// A service of a project that this host has never spread. It is only a warning, since the project may be an unrelated one.
+/// Reports a plain Compose service on this host that has the same name as a stateful service
+/// elsewhere. Only a warning, since the project may be unrelated.
 fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
     let hosts = (!data_hosts.is_empty()).then(|| at_most(data_hosts, HOSTS_MAX))?;
     let problem = Problem::warning("compose", format!("a second {name} runs on this host"))
@@ -88,7 +91,8 @@ fn namesake(name: &str, data_hosts: &[String]) -> Option<Problem> {
     Some(problem.about(name))
 }
 
-/// `data_hosts` are the other hosts on which the service stores data.
+/// Reports a container that the host's placement does not cover. `data_hosts` are the other hosts
+/// on which the service stores data.
 fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option<Problem> {
     let started = format!(
         "Compose started {} without the override file from `sidecar compose`",
@@ -140,7 +144,8 @@ fn uncovered(name: &str, container: &Uncovered, data_hosts: &[String]) -> Option
     )
 }
 
-/// A tool has its labels, so the cluster knows its data. It may also be a backup that ends by itself.
+/// Reports a running tool service. Only a warning: it has our labels, so the cluster knows about
+/// its data, and it may be a backup that exits by itself.
 fn running_tool(name: &str, what: String) -> Problem {
     Problem::warning("compose", what)
         .about(name)

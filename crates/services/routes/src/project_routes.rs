@@ -2,9 +2,11 @@
 //!
 //! Their ports belong to one service each, so they have no owner and no placement. Only the built-in proxy serves them.
 //!
-//! Under Compose alone, a `healthcheck` keeps no call away. So many are broken, and those of a cluster's members pass only while
-//! the members reach each other. While no instance is healthy, the [fallbacks](catalog::Traits::is_fallback) therefore get the
-//! calls. Their status and the availability stay, and with them every wait for health.
+//! With plain Compose, a failing `healthcheck` does not block traffic. So many health checks are
+//! broken, and those of clustered services only pass while the members can reach each other. While
+//! no instance is healthy, the [fallbacks](catalog::Traits::is_fallback) therefore get the traffic.
+//! Their status and the service's availability do not change, so anything that waits for health
+//! keeps waiting.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,24 +25,26 @@ pub type NamedServices = BTreeMap<String, Arc<NamedService>>;
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct NamedService {
-    /// A service without ports has it too, since others may depend on it.
+    /// The service's availability. Set even for a service without ports, since others may depend on
+    /// it.
     pub availability: Availability,
     /// Routes by the port inside the containers, sorted. Those without an endpoint are included, in every mode.
     pub ports: Vec<(PortKey, Route)>,
-    /// Those of them that all their endpoints refuse.
+    /// The ports on which all endpoints refuse connections.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub refused: Vec<PortKey>,
-    /// The host whose instances with data get the callers: the recorded home, or else that of the oldest one. `None` without
-    /// such an instance on any host. Proxies have it in the routes.
+    /// The host whose stateful instances get the traffic: the recorded home, or else the host of
+    /// the oldest one. `None` if there is no stateful instance. Not serialised, as proxies get it
+    /// from the routes.
     #[serde(skip)]
     pub home: Option<String>,
-    /// Hosts on which its callers store data. Proxies have no use for them.
+    /// Hosts with a stateful instance that is routed. Not serialised, as proxies do not need it.
     #[serde(skip)]
     pub data_hosts: BTreeSet<String>,
-    /// Hosts whose instances get calls as fallbacks.
+    /// Hosts whose instances get traffic as fallbacks.
     #[serde(skip)]
     pub fallback_hosts: BTreeSet<String>,
-    /// Hosts whose instances keep a route in mode tcp, although others have the mode http.
+    /// Hosts whose instances force a route into tcp mode, although other instances use http.
     #[serde(skip)]
     pub tcp_hosts: BTreeSet<String>,
 }
@@ -68,7 +72,8 @@ impl Availability {
     }
 }
 
-/// Whether the fallbacks among the instances of a service get calls. Never where a check selects the primary.
+/// Whether a service's fallback instances get traffic: only if none is alive, and never if a health
+/// check selects the primary.
 pub(super) fn uses_fallbacks<'a>(mut instances: impl Iterator<Item = &'a Service>) -> bool {
     !instances.any(|instance| {
         let traits = &instance.traits;

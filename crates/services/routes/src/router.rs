@@ -28,19 +28,19 @@ pub struct Router {
     /// Whether all hosts share the loopback interface of one machine.
     is_loopback_shared: bool,
     host: LocalHost,
-    /// Addresses that have become, or are no longer, addresses which every host may have for itself, or whose way has changed.
+    /// Addresses that became or stopped being host-local, or that are now reached differently.
     moved: BTreeSet<IpAddr>,
     /// IDs of this host's instances whose containers have changed.
     relocated: BTreeSet<String>,
-    /// Ports that depend on changed facts about this host.
+    /// Ports to recompute because this host's state changed.
     due: BTreeSet<PortKey>,
-    /// The same for the services of projects.
+    /// Project services to recompute because this host's state changed.
     due_names: BTreeSet<String>,
-    /// Whether the way to every instance may have changed.
+    /// Whether the destination of every instance must be recomputed.
     is_all_due: bool,
-    /// Whether [`Routes::tunnels`] depends on changed facts.
+    /// Whether [`Routes::tunnels`] must be recomputed.
     are_tunnels_due: bool,
-    /// The same for [`Routes::lasting`].
+    /// Whether [`Routes::lasting`] must be recomputed.
     is_lasting_due: bool,
     pub(super) routes: Routes,
     seen: Option<Snapshot>,
@@ -65,7 +65,7 @@ impl Router {
         }
     }
 
-    /// Sets the facts about this host. They apply to the routes that are derived next.
+    /// Updates this host's state, which applies to the routes that are derived next.
     pub fn set_host(&mut self, host: &LocalHost) {
         if self.host == *host {
             return;
@@ -114,13 +114,15 @@ impl Router {
         self.follow_at(snapshot, Instant::now())
     }
 
-    /// The same at this time, which determines the part of near instances that have returned.
+    /// Like [`Self::follow`], at the time `now`, which determines the progress of locality
+    /// ramp-ups.
     pub(super) fn follow_at(&mut self, snapshot: &Snapshot, now: Instant) -> &Routes {
         let nothing = Snapshot::empty("", "");
         let older = self.seen.take().unwrap_or(nothing);
         // Names of the services whose offers have changed.
         let mut names = std::mem::take(&mut self.due_names);
-        // An instance has one record as silent and as alive, so each old offer has to go before the new one comes.
+        // An instance has the same record whether its host is silent or alive, so remove each old
+        // offer before adding the new one.
         for instance in silent_only_in(&older, snapshot) {
             names.extend(self.remove(instance));
         }
@@ -160,7 +162,8 @@ impl Router {
                 RouteKey::Named(name, _) => names.insert(name),
             };
         }
-        // All services come before the first port: its owner depends on the claims of each of them.
+        // Update all services before any port: a port's owner depends on the claims of every
+        // service.
         for name in &names {
             exclusions_change |= self.update_service(name, &mut ports);
             self.update_named(name, snapshot, now);
@@ -192,8 +195,9 @@ impl Router {
         &self.routes
     }
 
-    /// Derives the offers of instances again whose records are unchanged, but which this host may reach in another way.
-    /// `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the affected services to `names`.
+    /// Recomputes the offers of instances whose records are unchanged, but which this host may now
+    /// reach differently. `tunnel_hosts` are the [`changed_tunnel_hosts`]. Adds the affected
+    /// services to `names`.
     fn renew_due_offers(
         &mut self,
         tunnel_hosts: &[&str],
@@ -266,7 +270,7 @@ impl Router {
         Some(service.name.clone())
     }
 
-    /// Returns the way from this host to a port of an instance, or the reason why there is none.
+    /// Returns where this host connects to reach an instance's port, or why it cannot.
     fn destination(
         &self,
         service: &Service,
@@ -283,7 +287,8 @@ impl Router {
         }
     }
 
-    /// Adds the identity of its container to a port of this host, and the local way to it.
+    /// Completes the target of a local port with its container's address ownership and the address
+    /// at which this host reaches it.
     fn identified(&self, target: Target, service: &Service, port: &Port) -> Target {
         let residence = self.host.residence(service, port);
         Target {
@@ -313,7 +318,8 @@ impl Router {
         let own = own.filter(|_| !tunnels.keys.is_empty()).into_iter();
         let mut peers = snapshot.tunnel_hosts.values();
         let is_any_private = self.host.is_private || peers.any(|peer| peer.is_private);
-        // An agent that does not know the home must not reach an outdated copy either.
+        // Leave out copies away from the home, so that even an agent that does not know the home
+        // cannot reach them.
         let served = own.flat_map(|host| host.live());
         for service in served.filter(|service| !self.host.homes.excludes(service)) {
             for port in service.port_list() {
@@ -323,7 +329,8 @@ impl Router {
                     let tag = target.tag(service);
                     let target = self.identified(target, service, port);
                     let entry = tunnels.targets.entry(tag).or_insert(target);
-                    // A new container of the service may have the address of one whose record has not ended yet.
+                    // A new container of the service may reuse the address of one whose record has
+                    // not been withdrawn yet.
                     entry.residence = entry.residence.max(target.residence);
                     tunnels.is_expected |= is_any_private || port.is_private();
                 }
@@ -438,7 +445,8 @@ impl Router {
         let previous = previous.map(|route| route.placement);
         let placement = placement(port, &instances, &self.host, previous);
         let Some(&(owner, owned)) = claims.iter().find(|(name, _)| Some(*name) == owner) else {
-            // While claims wait, the port's clients must not reach the container of one that publishes the number.
+            // While all claims wait, keep the port vacant, so that clients do not reach a container
+            // that publishes the same number.
             let vacancy = (!claims.is_empty()).then_some(placement);
             self.routes.set_vacancy(port, vacancy);
             if vacancy.is_none() {
@@ -462,8 +470,8 @@ impl Router {
                 .after_return
                 .insert(number, Arc::new(after_return));
         }
-        // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In other modes the route
-        // stays, so that the proxy answers with an error.
+        // Without a healthy instance, a port in mode `tcp` has no route and refuses its clients. In
+        // other modes the route stays, so that the proxy responds with an error.
         let is_refused = route.is_vacant() && route.mode == ProxyMode::Tcp;
         self.routes
             .set_vacancy(port, is_refused.then_some(placement));
@@ -494,7 +502,7 @@ impl Router {
     }
 }
 
-/// Whether facts differ on which the route of every port depends.
+/// Whether any host state has changed that affects the route of every port.
 fn differs_for_all_ports(before: &LocalHost, after: &LocalHost) -> bool {
     before.address != after.address
         || before.bind != after.bind
@@ -545,7 +553,7 @@ fn silent_only_in<'a>(
     changed.flat_map(|(_, host)| &host.instances)
 }
 
-/// Returns the members that have begun or ceased to accept tunnels, or accept them in another way.
+/// Returns the members that started or stopped accepting tunnels, or whose tunnel settings changed.
 fn changed_tunnel_hosts<'a>(older: &'a Snapshot, newer: &'a Snapshot) -> Vec<&'a str> {
     if older.topology == newer.topology {
         return Vec::new();

@@ -1,10 +1,13 @@
-//! Scrape targets: each named TCP port of each instance of a project, with a way that leads to this instance alone.
+//! Prometheus scrape targets: each named TCP port of each project instance, with a destination that
+//! reaches only that instance.
 //!
-//! Health, drains and locality do not count. An instance that this host cannot reach is a target without a way, so that
-//! Prometheus shows it as down. So is one of a dead host, for as long as that is listed, unless its service has a new home.
+//! Health, draining and locality are ignored. An instance that this host cannot reach is a target
+//! without a destination, so that Prometheus shows it as down. So is an instance on a dead host
+//! while that host is listed, unless its service has a new home.
 //!
-//! The address of a container may pass to another one. On this host, the residence tells them apart. Through a tunnel, the
-//! tag excludes other services, and a host ends the record of a container when it announces the next one of that service.
+//! A container's address may be reused by another container. On this host, the address ownership
+//! tells them apart. Through a tunnel, the tag rules out other services, and a host withdraws a
+//! container's record when it announces that service's next one.
 
 use std::{collections::BTreeMap, net::SocketAddr, sync::Arc};
 
@@ -38,7 +41,7 @@ pub struct ScrapeTarget {
 }
 
 impl ScrapeTarget {
-    /// The way from this host to the port, if there is one.
+    /// Where this host connects to reach the port; `None` if it cannot.
     pub fn destination(&self) -> Option<Destination> {
         Some(Destination {
             address: self.address?,
@@ -60,7 +63,8 @@ impl ScrapeTarget {
     }
 }
 
-/// Returns the port for the targets of a service. The ports that the service uses itself stay its own.
+/// Returns the port on which a stand-in serves a service's scrape targets, skipping ports that the
+/// service itself uses.
 pub fn scrape_port(is_used: &dyn Fn(u16) -> bool) -> u16 {
     let mut numbers = SCRAPE_PORT..=u16::MAX;
     numbers.find(|number| !is_used(*number)).unwrap_or(u16::MAX)
@@ -90,7 +94,7 @@ pub(super) fn targets(
     for lost in lost.filter(|lost| !is_offered(lost) && !homes.excludes(lost)) {
         targets.extend(ports(lost).map(|port| ScrapeTarget::of(lost, port, None)));
     }
-    // The order of the offers is that of their arrival.
+    // Sort, since the offers are in order of arrival.
     targets.sort_by(|a, b| (&a.hostname, &a.id, a.port).cmp(&(&b.hostname, &b.id, b.port)));
     targets
 }

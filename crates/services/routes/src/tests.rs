@@ -231,7 +231,7 @@ fn port_used_by_the_host_is_redirected_or_left_alone() {
     host.published.insert((Protocol::Tcp, 80));
     host.published.insert((Protocol::Udp, 82));
     assert_eq!(listens(&host), first_redirected);
-    // It is removed, and may return.
+    // The container is removed, but may return.
     host.published.clear();
     assert_eq!(listens(&host), first_redirected);
     host.published.insert((Protocol::Tcp, 80));

@@ -61,11 +61,11 @@ pub struct Tunnels {
 /// Port on this host to which a tunnel may lead.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Target {
-    /// Its protocol.
+    /// The port's protocol.
     pub protocol: Protocol,
-    /// Its address.
+    /// The port's address.
     pub address: SocketAddr,
-    /// Identity of the container of this host that has the address, if it is a private one.
+    /// For a private port, identifies the local container that owns the address.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub residence: Option<Residence>,
 }
@@ -73,19 +73,21 @@ pub struct Target {
 /// Port of an instance that some guest may use.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct GuestTarget {
-    /// Name of its service.
+    /// Name of the port's service.
     pub service: String,
-    /// Whether its instance is in no project. Proxies of 0.4.0 hand over their targets without it.
+    /// Whether the instance belongs to no project. Absent in the targets that 0.4.0 proxies hand
+    /// over.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_standalone: bool,
-    /// The way to it, if it is on another host. Otherwise it is one of [`Tunnels::targets`].
+    /// Where to forward to, if the port is on another host. Otherwise it is one of
+    /// [`Tunnels::targets`].
     pub onward: Option<Onward>,
 }
 
-/// Way from this host to a port on another one.
+/// The next hop from this host to a port on another host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Onward {
-    /// Its protocol.
+    /// The port's protocol.
     pub protocol: Protocol,
     pub(super) address: SocketAddr,
     pub(super) tunnel: Option<Tunneled>,
@@ -122,7 +124,7 @@ impl From<SocketAddr> for Destination {
     }
 }
 
-/// The direct way to a port of this host.
+/// A direct connection to a port on this host.
 impl From<Target> for Destination {
     fn from(target: Target) -> Self {
         Self {
@@ -154,7 +156,8 @@ impl Target {
         xxh3_64(identity.as_bytes())
     }
 
-    /// Returns the way from this host to a port of an instance on another one.
+    /// Returns where this host connects to reach a port on another host: the port itself, or a
+    /// tunnel.
     pub(super) fn destination(
         self,
         access: Access,

@@ -19,7 +19,7 @@ pub fn only_backups(service: &str) -> Problem {
 pub enum PrivatePort {
     /// The container does not publish this port.
     Unpublished(u16),
-    /// It is published only at a loopback address.
+    /// The port is only published on a loopback address.
     OnLoopback,
 }
 
@@ -48,8 +48,8 @@ impl PrivatePort {
 }
 
 impl Exclusion {
-    /// Returns the exclusion as a problem. Unless data is at risk, it is a warning: every host has it, and only the
-    /// instance's own can end it.
+    /// Converts the exclusion to a problem. Unless data is at risk, it is only a warning: every
+    /// host reports it, but only the instance's own host can fix it.
     pub fn problem(&self) -> Problem {
         let (service, host, port) = (&self.service, &self.hostname, self.service_port);
         let mut command = "";

@@ -14,14 +14,14 @@ use super::{
     Exclusion, Router, Routes, data_homes::divided_callers, only_backups, project_problems,
 };
 
-/// State shared by all readers. Its version is that of the catalog.
+/// The state shared by all readers. Its version is the catalog's.
 #[derive(Debug, Clone)]
 pub struct View {
     /// Snapshot of the catalog.
     pub catalog: Arc<Snapshot>,
     /// Routes of the snapshot; empty until routing begins. Views share them until they change.
     pub routes: Arc<Routes>,
-    /// The facts about this host from which the routes follow.
+    /// The state of this host from which the routes were derived.
     pub host: Arc<LocalHost>,
     /// Whether routing has begun. A data plane keeps the routes of an earlier agent until then.
     pub is_routing: bool,
@@ -30,7 +30,7 @@ pub struct View {
 }
 
 impl View {
-    /// The only pending part until the writer has published a view.
+    /// The only entry of `awaited` until the writer has published a view.
     pub const START: &'static str = "start";
     /// The pending part of a host or guest whose catalog may be stale.
     pub const CHANGES: &'static str = "changes from a member";
@@ -88,7 +88,8 @@ impl RouteDeriver {
         }
     }
 
-    /// Makes it log problems only at the level `debug`. They are the cluster's, and a guest cannot solve them.
+    /// Makes the deriver log problems only at `debug` level. For guests, which cannot fix the
+    /// cluster's problems.
     pub fn quiet(mut self) -> Self {
         for reporter in [&mut self.exclusions, &mut self.backups, &mut self.projects] {
             reporter.make_quiet();
@@ -101,7 +102,8 @@ impl RouteDeriver {
         self.router.next_deadline(Instant::now())
     }
 
-    /// Returns the routes of a snapshot for this host. Reports exclusions, split data and services of backups as problems.
+    /// Returns the routes of a snapshot for this host. Reports exclusions, split data and
+    /// backup-only services as problems.
     pub fn derive(&mut self, snapshot: &Snapshot, host: &LocalHost) -> Arc<Routes> {
         self.router.set_host(host);
         let newest = self.router.follow(snapshot);

@@ -1,7 +1,8 @@
-//! Routes and placements in the messages of proxy processes, which may be of another version.
+//! Encodes routes and placements in the messages to proxy processes, which may run another version.
 //!
-//! These messages describe a [`Placement`] by four fields. No proxy reads why a port is its own, so `is_withheld` is set only
-//! where the other fields do not show that.
+//! The messages describe a [`Placement`] with four fields. No proxy needs to know why it serves a
+//! port, so `is_withheld` is only set where the other fields do not already imply the built-in
+//! proxy.
 
 use std::borrow::Cow;
 
@@ -10,7 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::{Balancing, Endpoint, Intake, Placement, Route};
 
-/// The number at which the built-in proxy listens unless it steers. Released proxies fail on a further variant.
+/// How the built-in proxy listens when it does not steer. Do not add variants: released proxies
+/// would fail to decode them.
 #[derive(Clone, Copy, PartialEq, Eq, Default, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 enum Listen {
@@ -21,7 +23,7 @@ enum Listen {
     Ceded,
 }
 
-/// A placement. A port without a route has it in this form, with all fields.
+/// The wire form of a placement. A port without a route is encoded like this, with all fields.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
 struct Flags {

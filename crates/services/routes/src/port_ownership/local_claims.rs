@@ -1,20 +1,26 @@
-//! States of the claims of this host's instances. Pure.
+//! Decides the state of this host's claims on ServicePorts, by the following rules. Pure.
 //!
-//! 1. A new claim waits while a rival holds the port or the mode, unless its own service holds them, too.
-//! 2. A port whose holder has gone is reserved for that service for a minute, unless the holder was draining. The minute runs on
-//!    the steady clock of the waiting host. A mode is not reserved: a deploy may change it. A reservation does not hold back the
-//!    same [`Program`] under a new name.
+//! 1. A new claim waits while a conflicting claim holds the port or the mode, unless its own
+//!    service holds them too.
+//! 2. A port whose holder has gone is reserved for that service for a minute, unless the holder was
+//!    draining. The minute runs on the waiting host's monotonic clock. A mode is not reserved,
+//!    since a deploy may change it. A reservation does not block the same [`Program`] under a new
+//!    name.
 //! 3. A waiting claim takes a free port only while its check passes.
-//! 4. A claim that has never passed a check gives way to any rival once its check has failed.
-//! 5. Of two claims that hold, the weaker one by [`Rank`] starts to wait.
-//! 6. A holder that has served may lose its ports and stay, as a container without an address does in a restart loop. Claims
-//!    that were waiting go on to wait while it has no port at all, and for a minute after it has lost this one.
+//! 4. A claim that has never passed a check yields to any conflicting claim once its check has
+//!    failed.
+//! 5. If two conflicting claims both hold, the weaker one by [`Rank`] starts to wait.
+//! 6. A holder that has served may lose its ports but remain, as a container without an address
+//!    does in a restart loop. Waiting claims keep waiting while it has no port at all, and for a
+//!    minute after it lost this one.
 //!
-//! A host that is cut off cannot tell that from the death of the owner's host. So a port that is taken from a lost host is only
-//! [`ClaimState::Acting`], and returns with that host by rule 5.
+//! A host that is cut off cannot tell that from the death of the owner's host. So a claim that
+//! takes a port from a lost host is only [`ClaimState::Acting`], and gives it back by rule 5 when
+//! that host returns.
 //!
-//! Exchanges carry no tombstones, so an agent knows only the reservations that began while it ran. Claims that were waiting
-//! before its start wait for a minute; a new claim on such a host takes a reserved port.
+//! State exchanges carry no tombstones, so an agent only knows the reservations that began while it
+//! was running. Claims that were waiting before it started wait for a minute; a new claim on such a
+//! host takes a reserved port.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -39,8 +45,8 @@ use crate::instance_address::{is_host_only, is_loopback, target};
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum LocalClaimState {
-    /// It has the port, but no instance has passed a check yet. Records do not show the difference, so that they stay as
-    /// they are for ports without a rival.
+    /// The claim holds the port, but no instance has passed a check yet. Records show this as
+    /// `Holding`, so that they do not change for uncontested ports.
     Untried,
     /// See [`ClaimState::Holding`].
     Holding,
@@ -74,15 +80,15 @@ impl LocalClaimState {
 pub struct Contender<'a> {
     /// The instance.
     pub service: &'a Service,
-    /// The program behind it.
+    /// The workload behind the instance, used to recognise it after a rename.
     pub program: Program<'a>,
-    /// The age that its record will have.
+    /// The creation time that the instance's record will have.
     pub created: Timestamp,
-    /// Its live record in the catalog, which a previous agent may have written.
+    /// The instance's live record in the catalog, which a previous agent may have written.
     pub announced: Option<&'a Service>,
-    /// Result of its check by this agent.
+    /// Result of this agent's health check of the instance.
     pub check: CheckResult,
-    /// Whether it existed before this agent.
+    /// Whether the instance already existed when this agent started.
     pub is_found_at_start: bool,
 }
 
@@ -97,7 +103,7 @@ pub enum CheckResult {
     Failed,
 }
 
-/// The claims of this host, and the part of the cluster's past on which they depend.
+/// This host's port claims, and the cluster history on which they depend.
 #[derive(Debug, Default)]
 pub struct LocalClaims {
     hostname: String,
@@ -115,32 +121,32 @@ pub struct LocalClaims {
 #[derive(Debug, Clone, Copy)]
 struct Entry {
     state: LocalClaimState,
-    /// Whether this agent has decided it, rather than a previous one.
+    /// Whether this agent decided the state, rather than a previous one.
     is_decided: bool,
     /// Whether no instance had the claim at the last sweep.
     is_unused: bool,
 }
 
-/// The live records that concern a claim.
+/// A summary of the live records that are relevant to a claim.
 #[derive(Debug, Default)]
 struct Survey<'a> {
     has_rival: bool,
-    /// The strongest rival that does not wait.
+    /// The strongest conflicting claim that is not waiting.
     holder: Option<(ClaimState, &'a Service)>,
-    /// The strongest record with the same claim that does not wait.
+    /// The strongest record with the same claim that is not waiting.
     sibling: Option<(ClaimState, &'a Service)>,
-    /// The claim state of such a record of another host that serves or drains.
+    /// The claim state of another instance's record with the same claim that is alive or draining.
     proven: Option<ClaimState>,
 }
 
 /// The reservations that concern a claim.
 #[derive(Debug)]
 struct Reserved {
-    /// The state with which its own service has left the port.
+    /// The state in which the claim's own service left the port, while that is still reserved.
     own: Option<ClaimState>,
-    /// Claims that the same program has made under other names. Their reservations do not hold it back.
+    /// Claims that the same workload made under other names. Their reservations do not block it.
     former_claims: Vec<PortClaim>,
-    /// Of those for other programs, the one that ends last.
+    /// The longest-lasting reservation for another workload.
     rival: Option<Reservation>,
 }
 
@@ -165,7 +171,8 @@ impl LocalClaims {
         }
     }
 
-    /// Sets the facts about this host, which tell the claims of other hosts that it cannot reach.
+    /// Updates the state of this host, which determines which claims of other hosts it cannot
+    /// reach.
     pub fn set_host(&mut self, host: &LocalHost) {
         if self.host != *host {
             self.host = host.clone();
@@ -190,19 +197,21 @@ impl LocalClaims {
         ports.filter_map(move |port| claim_of(record, port))
     }
 
-    /// Whether a claim that has no live rival still depends on the records of other instances.
+    /// Whether a claim without a live conflict still depends on other instances: it is waiting, or
+    /// its port is reserved for another service.
     pub fn is_in_doubt(&self, claim: &PortClaim, now: Instant) -> bool {
         self.local_state(claim) == Some(LocalClaimState::Waiting)
             || self.reservations.of_rivals(claim, now).next().is_some()
     }
 
-    /// Whether a record has a rival of the claim that counts on this host.
+    /// Whether a record has a claim that conflicts with `claim` and counts on this host.
     pub fn is_rival(&self, record: &Service, claim: &PortClaim) -> bool {
         let mut claims = self.valid_claims(record);
         claims.any(|(other, _)| other.is_rival_of(claim))
     }
 
-    /// Takes note of the program behind an instance that ends, before the claims that this concerns are decided again.
+    /// Records the workload behind an instance that is going away. Call this before the affected
+    /// claims are decided again.
     pub fn note_end(&mut self, record: &Service, program: Program<'_>, now: Instant) {
         for (claim, _) in Self::claims_of(record) {
             for identity in program.identities(record, &claim) {
@@ -211,8 +220,9 @@ impl LocalClaims {
         }
     }
 
-    /// Takes note of a change of the catalog. Returns the claims of this host that have to be decided again. `is_own` states
-    /// that this host announces the instance, and `has_rival` whether a claim has a rival in the catalog.
+    /// Processes a catalog change, and returns this host's claims that must be decided again.
+    /// `is_own` means that this host announces the instance. `has_rival` tells whether the catalog
+    /// has a claim that conflicts with a given one.
     pub fn observe(
         &mut self,
         change: &Change,
@@ -237,8 +247,9 @@ impl LocalClaims {
                 }
             }
             if has_rival(&claim) {
-                // A rival that waits matters only to a claim that has not been healthy yet. Otherwise each of many rivals
-                // would have all the others decided again.
+                // A conflicting claim that is waiting only matters to claims that have never been
+                // healthy. Otherwise, with many conflicting claims, each would trigger a new
+                // decision for all the others.
                 let is_rival = |own: &&PortClaim| own.is_rival_of(&claim);
                 match claim_state {
                     ClaimState::Waiting => {
@@ -277,8 +288,9 @@ impl LocalClaims {
     /// Decides a claim of these instances of this host, given all live records that concern it. Returns whether its state
     /// has changed.
     ///
-    /// Instances that are older than this agent may have had the port under an agent that has left no trace of it. They contend
-    /// by age with a holder whose claim `may_be_junior`, as they did then.
+    /// Instances older than this agent may have held the port under a previous agent that left no
+    /// trace of it. They compete by age, as they did then, with a holder whose claim
+    /// `may_be_junior`.
     pub fn decide(
         &mut self,
         claim: &PortClaim,
@@ -300,16 +312,19 @@ impl LocalClaims {
         let reserved = self.reserved(claim, contenders, now);
         let wait = self.waits.remove(claim).unwrap_or_default();
 
-        // First the state that the claim asks for, then whether a rival stands in its way.
+        // First determine the state that the claim wants, then whether a conflicting claim blocks
+        // it.
         let check = best_check(contenders);
         let wanted = wanted_state(current, check, &survey, &reserved, &wait, now);
-        // Its service has the port, or had it a moment ago. So the claim is no newcomer, and rule 1 does not apply.
+        // If the service holds the port, or did a moment ago, the claim is not new and rule 1 does
+        // not apply.
         let is_established = survey.sibling.is_some() || reserved.own.is_some();
         let is_unknown = |own: &Contender<'_>| own.is_found_at_start && own.announced.is_none();
         let has_unknown_past = is_first && contenders.iter().any(is_unknown);
         let may_contend = |holder| is_established || has_unknown_past && may_be_junior(holder);
         let is_blocked = match survey.holder {
-            // Rules 1 and 5. A newcomer waits whatever its age, or an old container that starts again would take the port.
+            // Rules 1 and 5. A new claim waits whatever its age, or an old container that starts
+            // again would take the port.
             Some((_, holder)) => !may_contend(holder) || survey.outranks(wanted, contenders),
             // Rule 2.
             None => !is_established && reserved.rival.is_some(),
@@ -324,7 +339,8 @@ impl LocalClaims {
             LocalClaimState::Waiting => {
                 let holder = survey.holder.map(|(_, holder)| holder);
                 if holder.is_some() {
-                    // It may stem from the tombstones of an older agent, whose claims never waited.
+                    // Drop our own reservation. It may come from the tombstones of an older agent,
+                    // whose claims never waited.
                     self.reservations.remove(claim);
                 }
                 self.waits
@@ -360,8 +376,8 @@ impl LocalClaims {
         });
     }
 
-    /// Returns the local state with which this agent starts a claim. A record of the previous agent is more reliable than its file,
-    /// but says less.
+    /// Returns a claim's initial state after the agent starts. The previous agent's record is more
+    /// reliable than its state file, but less detailed.
     fn resume(
         &mut self,
         claim: &PortClaim,
@@ -378,8 +394,9 @@ impl LocalClaims {
             let same = ports
                 .filter_map(|port| claim_of(record, port))
                 .filter(|(other, _)| other == claim);
-            // Without a file, the instance may have been healthy before, and keeps the port. But a claim that other hosts
-            // have never routed must not start to block their owner.
+            // Without a state file, assume that the instance was healthy before and keeps the port.
+            // But a claim that other hosts have never routed must not start to block the port's
+            // owner.
             let is_doubtful = |port| self.is_for_own_host(record, port) && !has_served(record);
             same.map(move |(_, port)| (port.claim_state, is_doubtful(port)))
         });
@@ -465,7 +482,7 @@ impl LocalClaims {
                 .is_some_and(|target| is_host_only(port, target, &self.host, is_loopback_shared))
     }
 
-    /// Whether the program of a contender has lately made this claim of another service.
+    /// Whether a contender's workload recently made this claim under another service name.
     fn is_former_claim(
         &self,
         claim: &PortClaim,
@@ -508,7 +525,7 @@ fn wanted_state(
     let is_renamed = !reserved.former_claims.is_empty();
     let is_free = survey.holder.is_none() && (is_renamed || wait.is_over(now));
     match (current, survey.proven.or(reserved.own), check) {
-        // A failed check takes no port away: its clients would reach another program.
+        // A failed check never takes a port away: its clients would reach another service.
         (Holding | Acting, ..) => current,
         // The port belongs to the service, so a further or replacing instance needs no check of its own.
         (_, Some(inherited), _) => LocalClaimState::of(inherited),
@@ -522,7 +539,8 @@ fn wanted_state(
 }
 
 impl Survey<'_> {
-    /// Whether the holder is stronger than all instances of a claim, if those of this host have this local state.
+    /// Whether the holder outranks all instances with this claim, given that this host's instances
+    /// have `state`.
     fn outranks(&self, state: LocalClaimState, contenders: &[Contender<'_>]) -> bool {
         let own = contenders.iter().map(|own| Rank {
             created: own.created,
@@ -552,7 +570,8 @@ impl Wait {
         !self.is_holder_portless && self.until.is_none_or(|until| until <= now)
     }
 
-    /// Applies rule 6 to a change of the holder's record. Its tombstone makes no reservation for a port that it lacks.
+    /// Applies rule 6 to a change of the holder's record. Needed because the holder's tombstone
+    /// reserves no port that it has already lost.
     fn follow_holder(&mut self, claim: &PortClaim, change: &Change, now: Instant) {
         let record = &*change.service;
         let claims = Vec::from_iter(LocalClaims::claims_of(record).map(|(claim, _)| claim));
@@ -573,7 +592,8 @@ impl Wait {
         }
     }
 
-    /// Returns the wait for this holder, or else for this reservation, or else the previous one.
+    /// Returns the updated wait: for `holder` if there is one, else for `reservation`, else
+    /// unchanged.
     fn behind(self, holder: Option<&Service>, reservation: Option<Reservation>) -> Self {
         match (holder, reservation) {
             (Some(holder), _) => Self {

@@ -1,4 +1,4 @@
-//! Ports that are kept for a service whose holder has gone lately, on any host. Pure.
+//! Reserves ports for a service whose holding instance recently went away, on any host. Pure.
 
 use std::{
     collections::BTreeMap,
@@ -11,7 +11,7 @@ use super::same_program::Identity;
 
 /// Time for which a service without an instance keeps its ports: enough to replace a container or to restart an agent.
 pub const RESERVED_FOR: Duration = Duration::from_secs(60);
-/// Maximum number of reservations. Beyond it, further ports pass on at once.
+/// Maximum number of reservations. Beyond this, freed ports are not reserved.
 const RESERVATIONS_MAX: usize = 1 << 17;
 
 /// The claim of a holder that has gone.
@@ -19,7 +19,7 @@ const RESERVATIONS_MAX: usize = 1 << 17;
 pub(super) struct Reservation {
     claim_state: ClaimState,
     pub(super) until: Instant,
-    /// Whether its host is lost, and may still run it.
+    /// Whether the holder's host is lost, and may still be running it.
     pub(super) is_holder_lost: bool,
     /// Whether the service has the default name, its image reference, which changes with each version.
     is_named_after_image: bool,
@@ -29,7 +29,8 @@ pub(super) struct Reservation {
 #[derive(Debug, Default)]
 pub(super) struct Reservations {
     by_claim: BTreeMap<PortClaim, Reservation>,
-    /// Programs that have given up a claim lately, with the end of the reservation that this may have caused.
+    /// Workloads that recently gave up a claim, with the expiry of the reservation that this may
+    /// have caused.
     ended: BTreeMap<(PortClaim, Identity), Instant>,
 }
 
@@ -51,11 +52,13 @@ impl Reservations {
         let passed = match change.previous {
             Status::Tombstone => return false,
             Status::Draining => {
-                // Those of other services are older than this holder. A starting agent makes them from their tombstones.
+                // Drop other services' reservations too. They predate this holder, and a starting
+                // agent creates them from old tombstones.
                 self.by_claim.retain(|other, _| !other.has_port_of(claim));
                 return false;
             }
-            // This host may never have seen the instance, so only the stamp tells when it ended.
+            // This host may never have seen the instance, so only the record's timestamp tells when
+            // it went away.
             Status::Unknown if !change.derived => now.wall.since(change.service.updated),
             _ => Duration::ZERO,
         };
@@ -92,8 +95,9 @@ impl Reservations {
         )
     }
 
-    /// Gives a renamed service the reservations of its former names. They go on to hold back the waiting claims of this host,
-    /// which may be decided before its record shows that it has the port.
+    /// Transfers the reservations of a renamed service's former names to its new one. They keep
+    /// blocking this host's waiting claims, which may be decided before the service's record shows
+    /// that it holds the port.
     pub(super) fn take_over(&mut self, claim: &PortClaim, former_claims: &[PortClaim]) {
         for former in former_claims {
             if let Some(mut reservation) = self.by_claim.remove(former) {
@@ -107,7 +111,7 @@ impl Reservations {
         self.by_claim.remove(claim);
     }
 
-    /// Takes note that a program of this host gives up a claim.
+    /// Records that a workload on this host is giving up a claim.
     pub(super) fn note_end(&mut self, claim: &PortClaim, identity: Identity, now: Instant) {
         if self.ended.len() < RESERVATIONS_MAX {
             self.ended
@@ -115,7 +119,7 @@ impl Reservations {
         }
     }
 
-    /// Whether this program has given up the claim lately.
+    /// Whether this workload recently gave up the claim.
     pub(super) fn has_ended(&self, claim: &PortClaim, identity: Identity, now: Instant) -> bool {
         let until = self.ended.get(&(claim.clone(), identity));
         until.is_some_and(|until| *until > now)

@@ -1,11 +1,12 @@
-//! Evidence that two instances of this host are the same program, although their services have different names. Pure.
+//! Recognises two instances on this host as the same workload, although their service names differ.
+//! Pure.
 //!
-//! An image is no evidence, since two projects may use the same database. Nor is the published port of a container, which the
-//! engine gives to any other one.
+//! The image is no evidence, since two projects may use the same database image. Nor is a
+//! container's published port, which Docker may give to any other container.
 
 use catalog::{PortClaim, Service};
 
-/// Facts about an instance of this host that outlast a change of its service's name.
+/// What identifies an instance on this host across a rename of its service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Program<'a> {
     /// A target of the static file, which its address identifies.
@@ -14,7 +15,7 @@ pub enum Program<'a> {
     Named(&'a [String]),
 }
 
-/// One such fact.
+/// One identifying attribute of a workload.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Identity {
     Target { host: String, ip: String, port: u16 },
@@ -22,7 +23,7 @@ pub(super) enum Identity {
 }
 
 impl Program<'_> {
-    /// Returns the identities of the program behind a claim of `record`.
+    /// Returns the identities of the workload behind a claim of `record`.
     pub(super) fn identities(self, record: &Service, claim: &PortClaim) -> Vec<Identity> {
         match self {
             Self::Named(names) => names.iter().cloned().map(Identity::Name).collect(),

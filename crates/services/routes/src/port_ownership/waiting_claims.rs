@@ -1,4 +1,5 @@
-//! The obstacles of the claims that wait. The indexes keep the cost of one change independent of their number.
+//! Tracks what each waiting claim waits for. The indexes keep the cost of a change independent of
+//! the number of claims.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -12,22 +13,22 @@ type InstanceKey = (String, String);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Wait {
-    /// The rival that holds.
+    /// The instance that holds the port.
     pub(super) holder: Option<InstanceKey>,
-    /// End of the reservation for a rival.
+    /// When the other service's reservation expires.
     pub(super) until: Option<Instant>,
-    /// Whether the rival may still hold the port on a host that this one does not see.
+    /// Whether the holder may still be running on a host that this one cannot see.
     pub(super) is_holder_lost: bool,
     /// Whether this host has seen the holder serve.
     pub(super) has_holder_served: bool,
-    /// Whether that holder exists without any port.
+    /// Whether the holder still exists but has no ports.
     pub(super) is_holder_portless: bool,
 }
 
 #[derive(Debug, Default)]
 pub(super) struct Waits {
     by_claim: BTreeMap<PortClaim, Wait>,
-    /// No set is empty.
+    /// The claims that wait for each holder. No set is empty.
     by_holder: BTreeMap<InstanceKey, BTreeSet<PortClaim>>,
     by_end: BTreeSet<(Instant, PortClaim)>,
 }

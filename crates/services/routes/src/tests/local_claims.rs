@@ -1,4 +1,5 @@
-//! States of this host's claims. In all tests, [`web`] runs on this host and [`wiki`] is its rival on another one.
+//! Tests of this host's claim states. In all of them, [`web`] runs on this host, and [`wiki`]
+//! claims the same port on another.
 
 mod repeated_decisions;
 mod reservations;
@@ -24,7 +25,7 @@ fn sibling() -> Service {
     instance("yonder", "web-2", "web", 5, &[(80, 8080)])
 }
 
-/// It is younger than [`web`], so its age never gives it the port.
+/// The conflicting service. It is younger than [`web`], so it never wins the port by age.
 fn wiki() -> Service {
     instance("there", "wiki-1", "wiki", 9, &[(80, 8080)])
 }
@@ -131,7 +132,7 @@ impl Agent {
         self.local_claims.local_state(&claim).unwrap()
     }
 
-    /// Takes note of a record of a contested port. Returns the claims to decide again.
+    /// Observes a record of a contested port. Returns the claims to decide again.
     fn see(&mut self, previous: Status, record: Service) -> Vec<PortClaim> {
         self.observe(&change(previous, record), true)
     }

@@ -106,7 +106,8 @@ fn requests_stay_in_the_region_when_the_zone_has_no_instance() {
 #[test]
 fn overflow_of_the_zone_goes_to_the_region_and_then_elsewhere() {
     let mut cluster = Cluster::of(&["a1", "a2", "a3", "b1", "c1"]);
-    // The five hosts send 500 requests, so twice the even share of an instance is ten times its weight.
+    // The five hosts send 500 requests, so twice the even share of an instance is ten times its
+    // weight.
     cluster.run([
         weighing(15, web("a1")),
         weighing(19, web("b1")),
@@ -122,7 +123,8 @@ fn overflow_of_the_zone_goes_to_the_region_and_then_elsewhere() {
 fn overflow_goes_to_the_instances_that_have_room() {
     let mut cluster = Cluster::of(&["a1", "c1", "c2", "c3", "d1"]);
     cluster.run(["c1", "d1"].map(web));
-    // Each may take the requests of five hosts. Their own zones leave room for two and for four.
+    // Each may take the requests of five hosts. Their own zones leave capacity for two and for
+    // four.
     assert_about(cluster.percent_at(0, "c"), 33);
 }
 
@@ -269,14 +271,15 @@ fn overflow_leaves_room_for_the_requests_of_the_far_region() {
     let mut cluster = Cluster::of(&["a1", "c1", "d1", "d2", "d3"]);
     cluster.place("e1", "e", "west");
     cluster.run(["c1", "e1"].map(web));
-    // Each may take the requests of six hosts. Their own regions leave room for two and for five.
+    // Each may take the requests of six hosts. Their own regions leave capacity for two and for
+    // five.
     assert_about(cluster.percent_at(0, "c1"), 29);
 }
 
 #[test]
 fn overflow_of_less_than_a_thousandth_stays_near() {
     let mut cluster = Cluster::of(&["a1", "c1"]);
-    // The instances of a1 have room for 1,200 of 1,201 requests.
+    // The instances of a1 have capacity for 1,200 of 1,201 requests.
     let weights = [
         ("a1", 200),
         ("a1", 100),

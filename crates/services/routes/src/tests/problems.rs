@@ -1,4 +1,4 @@
-//! What the operator reads about an instance that is not routed.
+//! Tests of the problems reported for instances that are not routed.
 
 use super::*;
 

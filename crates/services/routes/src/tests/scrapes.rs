@@ -34,7 +34,7 @@ fn follow(router: &mut Router, state: &State) -> Routes {
     derive(router, state, &host)
 }
 
-/// The ID of each target, and whether it has a way.
+/// Returns the ID of each target, and whether it has a destination.
 fn ways(routes: &Routes) -> Vec<(&str, bool)> {
     let targets = routes.scrapes.values().flat_map(|targets| targets.iter());
     Vec::from_iter(targets.map(|target| (&*target.id, target.destination().is_some())))

@@ -61,7 +61,7 @@ fn first_routes_are_numbered_above_those_of_an_earlier_agent() {
 
 #[test]
 fn excluded_instance_is_a_problem_until_it_is_routed() {
-    // The register belongs to the process, so no other test may use this ID.
+    // The problem registry is process-wide, so no other test may use this ID.
     const ID: &str = "reported";
     let (mut deriver, mut state) = (deriver(), state("here", []));
     for (real_port, is_problem) in [(0, true), (8080, false)] {

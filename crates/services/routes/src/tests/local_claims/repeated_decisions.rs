@@ -62,7 +62,7 @@ fn untried_claim_holds_once_its_service_has_served_elsewhere() {
             sibling().with_claim_state(ClaimState::Waiting),
             Untried,
         ),
-        // Only its check tells that about an instance of this host.
+        // For an instance on this host, only its own check shows that it has served.
         (Untried, Status::Unknown, web(), Untried),
         (Waiting, Status::Unknown, sibling(), Waiting),
     ] {

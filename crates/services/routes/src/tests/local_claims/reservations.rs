@@ -144,7 +144,7 @@ fn drained_holder_ends_earlier_reservations_of_its_port_only() {
 
 #[test]
 fn minute_of_an_instance_that_this_host_never_saw_runs_from_its_stamp() {
-    // The stamp is that of second 0.
+    // The record's timestamp is second 0.
     for (second, previous, derived, deadline) in [
         (20, Status::Unknown, false, Some(60)),
         (90, Status::Unknown, false, None),

@@ -1,4 +1,4 @@
-//! Decisions between instances that exist.
+//! Tests of conflicts between live instances.
 
 use super::*;
 
