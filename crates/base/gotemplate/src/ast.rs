@@ -36,7 +36,7 @@ pub(crate) struct Condition {
 
 #[derive(Debug)]
 pub(crate) struct Branch {
-    /// `with`: the value of the pipeline is the dot of the body.
+    /// True for `with`, which sets the dot of the body to the pipeline's value.
     pub(crate) sets_dot: bool,
     pub(crate) pipeline: Pipeline,
     pub(crate) body: List,
@@ -49,7 +49,7 @@ pub(crate) struct Range {
     pub(crate) otherwise: List,
 }
 
-/// `template` and the call half of `block`.
+/// A template invocation: `template`, or the call that `block` implies.
 #[derive(Debug)]
 pub(crate) struct Call {
     pub(crate) name: String,
@@ -61,7 +61,7 @@ pub(crate) struct Call {
 pub(crate) struct Pipeline {
     /// Variables before `:=` or `=`: one, or two in a `range`; names with their dollar.
     pub(crate) variables: Vec<String>,
-    /// `=` and not `:=`.
+    /// Whether the variables are assigned (`=`) rather than declared (`:=`).
     pub(crate) assigns: bool,
     /// Never empty.
     pub(crate) commands: Vec<Command>,

@@ -46,7 +46,7 @@ pub(crate) fn call(name: &str, arguments: &[Value]) -> Result<Value, Failure> {
         "ne" => (!equal(first, second)?).into(),
         "lt" => (order(first, second)? == Some(Ordering::Less)).into(),
         "le" => order(first, second)?.is_some_and(Ordering::is_le).into(),
-        // As in Go the negations of the two above, also for NaN.
+        // As in Go, `gt` and `ge` are the negations of `le` and `lt`, even for NaN.
         "gt" => (!order(first, second)?.is_some_and(Ordering::is_le)).into(),
         "ge" => (order(first, second)? != Some(Ordering::Less)).into(),
         "html" => text_of(arguments, escape::html)?,

@@ -320,7 +320,8 @@ impl<'t> Executor<'t, '_> {
         Err(self.failure(span, message))
     }
 
-    /// Counts the text that a call produced, so that no loop can produce text without end.
+    /// Charges a call's resulting text against the step and size limits, so that no loop can
+    /// produce unlimited text.
     fn made(&mut self, value: Value, span: Span) -> Executed<Value> {
         let bytes = text_bytes(&value);
         if bytes > OUTPUT_BYTES_MAX {
@@ -335,7 +336,7 @@ fn text_bytes(value: &Value) -> usize {
     value.as_str().map_or(0, str::len)
 }
 
-/// Returns the default type of a numeric literal, for places that require no type.
+/// Converts a numeric literal to its default type, where no particular type is required.
 fn untyped(number: Number) -> Value {
     match number.integer {
         Some(integer) if !number.written_as_float => Value::Int(integer),

@@ -261,7 +261,7 @@ impl Spec {
     }
 }
 
-/// Writes `type=value`, as the notes on a wrong verb and on extra arguments have it.
+/// Writes `type=value`, as Go does in its output for a bad verb and for extra arguments.
 pub(crate) fn write_with_type(value: &Value, output: &mut Output) {
     if !matches!(value, Value::Nil) {
         output.push_str(&value.type_name());

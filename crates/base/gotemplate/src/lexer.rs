@@ -1,4 +1,4 @@
-//! Lexer: literal text outside `{{ }}`, and keywords, literals and signs inside.
+//! Lexer: literal text outside `{{ }}`, and keywords, literals and punctuation inside.
 //!
 //! Trim markers and comments are resolved here, so the parser never sees them. The reference is Go's
 //! `text/template/parse/lex.go`. The whole source is read at once. The first lexical error ends the token list,
@@ -19,7 +19,7 @@ pub(crate) enum TokenKind {
     Assign,
     Declare,
     Comma,
-    /// A printable sign without a meaning in the language.
+    /// A printable character that has no meaning in the language.
     Sign,
     Dot,
     /// `.Name`, including the dot.

@@ -219,7 +219,7 @@ impl Parser<'_> {
     }
 }
 
-/// Only the first command of a pipeline may be a plain value.
+/// Whether a command is a plain value, which is only allowed as the first command of a pipeline.
 fn is_not_executable(command: &Command) -> bool {
     command.operands.first().is_some_and(|operand| {
         matches!(

@@ -79,7 +79,8 @@ struct Printer<'a> {
     arguments: &'a [Value],
     /// Index of the next argument.
     next: usize,
-    /// Some directive selected its argument by index, so leftover arguments are no error.
+    /// Whether any directive selected its argument by index, in which case leftover arguments are
+    /// not an error.
     reordered: bool,
     good_index: bool,
 }

@@ -80,15 +80,15 @@ pub(crate) fn format(time: Time, layout: &str) -> String {
 fn element(time: Time, layout: &str) -> Option<(String, &str)> {
     let (name, show) = ELEMENTS.iter().find(|(name, _)| layout.starts_with(name))?;
     let after = &layout[name.len()..];
-    // A longer word that starts with the name of a month or a day: "Janus".
+    // Ignore a longer word that starts with the name of a month or a day, such as "Janus".
     if matches!(*name, "Jan" | "Mon") && after.starts_with(|c: char| c.is_ascii_lowercase()) {
         return None;
     }
     Some((show(time), after))
 }
 
-/// The same for a fraction: a point or comma followed by only zeros or only nines, with no other digit after
-/// them. Nines drop trailing zeros.
+/// Like [`element`], for fractional seconds: a point or comma followed by only zeros or only nines,
+/// with no other digit after them. Nines drop trailing zeros.
 fn fraction(time: Time, layout: &str) -> Option<(String, &str)> {
     let digits = layout.strip_prefix(['.', ','])?;
     let digit = digits.chars().next().filter(|c| matches!(c, '0' | '9'))?;

@@ -89,7 +89,8 @@ impl Time {
             let number = value
                 .as_int()
                 .ok_or_else(|| wrong_type("AddDate", "int", value))?;
-            // Larger numbers leave the calendar in any case; smaller ones cannot overflow below.
+            // Larger numbers are out of range anyway, and smaller ones cannot overflow the
+            // arithmetic below.
             (number.abs_diff(0) < 10_000_000)
                 .then_some(number)
                 .ok_or_else(out_of_range)

@@ -85,7 +85,7 @@ pub trait Object: Any + fmt::Debug + Send + Sync {
     fn print(&self) -> String;
 }
 
-/// An object with fields alone, in their order.
+/// An object that has ordered fields and no methods.
 #[derive(Clone, Debug)]
 pub struct Record {
     type_name: String,

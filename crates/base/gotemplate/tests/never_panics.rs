@@ -10,7 +10,7 @@ mod support;
 use gotemplate::Template;
 use proptest::prelude::*;
 
-/// Keywords and signs of the language, so that random sources pass the lexer.
+/// Keywords and punctuation of the language, so that random sources pass the lexer.
 fn piece() -> impl Strategy<Value = &'static str> {
     let words = [
         "{{ }} ( ) | , := = . $ $x $y /* */ text é",
