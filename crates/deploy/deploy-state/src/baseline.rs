@@ -1,7 +1,9 @@
-//! How a service ran before a deploy, and what an exit of its container means against that.
+//! How a service ran before a deploy (its baseline), and how container exits are evaluated against
+//! that.
 //!
-//! An exit with 0 is the normal end of a batch for one program, and a swallowed error for another. Only the service's own past
-//! tells them apart. Where that is ambiguous, the exit causes a warning and no failure.
+//! Exit code 0 is the normal end of a batch for one service, and a swallowed error for another.
+//! Only the service's own history tells them apart. If the history is ambiguous, the exit causes a
+//! warning rather than a failure.
 
 use std::time::Duration;
 
@@ -14,9 +16,9 @@ use api_types::Behaviour;
 
 /// A container that ran for longer than this before a restart had finished booting.
 const BOOT_TIME_MAX: Duration = Duration::from_secs(40);
-/// Two runs may differ by this time, plus a quarter.
+/// A run counts as longer than an earlier one only if it exceeds it by a quarter plus this margin.
 const RUN_TIME_MARGIN: Duration = Duration::from_secs(2);
-/// A program with a port that exits sooner is of little use to its clients.
+/// A service with a port that exits sooner than this is of little use to its clients.
 const SERVING_TIME_MIN: Duration = Duration::from_secs(5);
 /// Batches vary, so a run counts as usual unless it is this many times shorter than before.
 const SHORTER_RUN_FACTOR: u32 = 4;
@@ -37,13 +39,14 @@ pub struct Baseline {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ExitVerdict {
     Expected,
-    /// It causes a warning.
+    /// The exit may be a crash; it causes a warning but no failure.
     Suspicious,
     Crash,
 }
 
 impl Baseline {
-    /// The one rule for the first watch of a container, the later checks and `status`.
+    /// Classifies a container's exit against this baseline. The initial watch of a new container,
+    /// the later checks and `status` all use this rule.
     pub fn judge(&self, run: &LastRun, has_port: bool) -> ExitVerdict {
         if run.exit_code.is_none() && self.behaviour == Behaviour::Recycling {
             return ExitVerdict::Expected;
@@ -51,7 +54,8 @@ impl Baseline {
         if !run.is_clean() {
             return ExitVerdict::Crash;
         }
-        // The event of a start is lost only after some time.
+        // The duration is unknown only if Docker has discarded the start event, which takes a
+        // while.
         let ran_for = run.duration.unwrap_or(BOOT_TIME_MAX);
         let barely_served = has_port && ran_for < SERVING_TIME_MIN;
         let is_usual = ran_for * SHORTER_RUN_FACTOR >= self.run_time();
@@ -73,12 +77,14 @@ impl Baseline {
         self.behaviour == Behaviour::Failing
     }
 
-    /// Whether the deploy replaces containers that worked, so that the new ones have no excuse for a crash.
+    /// Whether the deploy replaces containers that worked, so that a crash of the new ones is a
+    /// regression.
     pub fn replaces_working(&self) -> bool {
         self.is_replaced && matches!(self.behaviour, Behaviour::Steady | Behaviour::Recycling)
     }
 
-    /// Describes a container that does not fail. `self` is the baseline of the previous deploy.
+    /// Derives a new baseline from a container that is not failing. `self` is the baseline of the
+    /// previous deploy.
     pub(super) fn observe(&self, container: &DeployedContainer) -> Self {
         let recycling = |run_time: Duration| Self {
             behaviour: Behaviour::Recycling,
@@ -87,14 +93,14 @@ impl Baseline {
         };
         match container.restart {
             _ if container.is_stopped() => Behaviour::Absent.into(),
-            // The time since its start includes Docker's backoff.
+            // Ignore the uptime, which includes Docker's restart backoff.
             Some(restart) if container.state == RunState::Restarting => {
                 recycling(restart.ran_for())
             }
             Some(restart) if restart.last_run.is_clean() || is_looping(container) => {
                 recycling(restart.ran_for().max(container.uptime))
             }
-            // It is too young to have exited.
+            // The container has not yet run long enough to reach its usual exit.
             None if self.behaviour == Behaviour::Recycling
                 && !has_outlasted(container.uptime, self.run_time()) =>
             {
@@ -118,7 +124,8 @@ impl From<Behaviour> for Baseline {
     }
 }
 
-/// Whether a container waits for a restart, or has not yet got past the point of its boot at which it last exited.
+/// Whether a container is in a restart loop: it is waiting to be restarted, or has not yet passed
+/// the point in its startup at which it last exited.
 pub(super) fn is_looping(container: &DeployedContainer) -> bool {
     container.state == RunState::Restarting
         || container.restart.is_some_and(|restart| {

@@ -1,4 +1,4 @@
-//! The comparison of what should run with what runs.
+//! Compares the desired state of a deploy with the actual containers.
 
 use catalog::Status;
 use discovery::{describe_exit, describe_run};
@@ -12,7 +12,7 @@ use super::{
 use api_types::{DeployProgress, DifferenceKind};
 
 impl DeployRecord {
-    /// Compares the record with the project's containers. The caller adds the numbers of calls.
+    /// Compares the record with the project's containers. The caller fills in the call counts.
     pub fn compare(
         &self,
         host: &str,
@@ -61,9 +61,9 @@ impl DesiredService {
     ) -> Option<Difference> {
         let (old, mut new): (Vec<&DeployedContainer>, Vec<_>) =
             containers.iter().partition(|own| self.is_outdated(own));
-        // The agent may not have seen the exit yet when a deploy asks.
+        // During a deploy, the agent may not have seen the exit event yet.
         let is_done = self.goal.may_finish && (self.has_finished || is_deploying);
-        // Stopped containers beside enough running ones do no harm.
+        // Surplus stopped containers are harmless if enough others are running.
         new.sort_by_key(|container| container.is_stopped());
         new.truncate(self.goal.replicas);
         if let Some(failure) = new.iter().find_map(|own| self.failure(own, is_done)) {
@@ -74,7 +74,7 @@ impl DesiredService {
                 DifferenceKind::Outdated,
                 format!("the old container {} still runs", old.name),
             ),
-            // A prune removes finished containers.
+            // A service that has finished may have no containers, because a prune removes them.
             (None, count)
                 if count == self.goal.replicas || (self.goal.may_finish && self.has_finished) =>
             {
@@ -141,7 +141,8 @@ impl DesiredService {
         self.passes_check && container.instance == Some(Status::Unhealthy)
     }
 
-    /// Whether a container fails when the next deploy begins. Its exits with 0 count only if this deploy has not succeeded.
+    /// Whether a container is failing as the next deploy begins. Exits with code 0 count as
+    /// failures only if this deploy has not succeeded.
     pub(super) fn is_failing(&self, container: &DeployedContainer) -> bool {
         if container.is_stopped() {
             return container.has_crashed();

@@ -1,4 +1,5 @@
-//! A host's record of its last deploy of a project. A label with the revision would recreate every container in each deploy.
+//! A host's record of its last deploy of a project. The revision is stored here because a container
+//! label would force every deploy to recreate every container.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,18 +13,19 @@ use super::{
 };
 use api_types::{Behaviour, DeployProgress};
 
-/// An entry of `deploys.json`. Version 0.6.0 has the first four keys, which describe the last deploy that finished.
+/// An entry of `deploys.json`. Version 0.6.0 knows only the first four keys, which describe the
+/// last finished deploy.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct DeployRecord {
-    /// The name that the project has in Compose.
+    /// The Compose project name.
     pub project: String,
     commit: Option<String>,
     pub at: Timestamp,
-    /// Short IDs of the images that ran afterwards.
+    /// Short IDs of the images that were running when the deploy finished.
     images: Vec<String>,
     #[serde(default)]
     revision: ProjectRevision,
-    /// The members that took part.
+    /// The cluster members that took part in the deploy.
     #[serde(default)]
     pub hosts: Vec<String>,
     /// See [`ProjectHosts::current`].
@@ -48,13 +50,16 @@ pub(super) struct DesiredService {
     pub(super) progress: DeployProgress,
     pub(super) was_serving: bool,
     pub(super) baseline: Baseline,
-    /// Whether no deploy of it has succeeded since the baseline was taken.
+    /// Whether no deploy of the service has succeeded since the baseline was taken.
     pub(super) is_unproven: bool,
-    /// The images with which it passed. Any other has come by plain Compose, and has no known revision.
+    /// The images with which the service passed its checks. Any other image was started by plain
+    /// Compose, and has no known revision.
     images: BTreeSet<String>,
-    /// Whether the agent's check succeeded then. A deploy accepts some workers whose default check fails.
+    /// Whether the agent's health check passed when the deploy accepted the service. A deploy
+    /// accepts some workers whose default check fails.
     pub(super) passes_check: bool,
-    /// Whether it has exited with 0 by itself. Unlike a stop signal, that means that its work is done.
+    /// Whether the service has exited with code 0 on its own. Unlike an exit after a stop signal,
+    /// this means that its work is done.
     pub(super) has_finished: bool,
     pub(super) error_limit: Option<f64>,
 }
@@ -73,14 +78,15 @@ impl DesiredService {
         self.passes_check |= containers
             .iter()
             .any(|own| own.instance == Some(Status::Alive));
-        // A busy engine lists a container as running for seconds after its exit.
+        // Only ever set the flag: a busy Docker daemon lists a container as running for seconds
+        // after it has exited.
         self.has_finished |= !containers.is_empty()
             && containers
                 .iter()
                 .all(|own| own.state == RunState::Stopped(Some(0)));
     }
 
-    /// Returns the baseline for the deploy after this one, whose goal and revision these are.
+    /// Returns the baseline for the next deploy, which has the given `goal` and `revision`.
     fn next_baseline(
         &self,
         goal: &ServiceGoal,
@@ -88,7 +94,7 @@ impl DesiredService {
         containers: &[&DeployedContainer],
     ) -> Baseline {
         let is_replaced = !goal.outdated.is_empty();
-        // The repetition of a failed deploy must not take that failure for the norm.
+        // Retrying a failed deploy must not make that failure the baseline.
         if self.is_unproven && !is_replaced && !revision.differs_from(&self.revision) {
             return self.baseline.clone();
         }
@@ -147,7 +153,7 @@ impl DeployRecord {
         }
     }
 
-    /// `containers` are those that the project has now.
+    /// Updates the record with a deploy event. `containers` are the project's current containers.
     pub fn apply(&mut self, event: DeployEvent, containers: &[DeployedContainer], now: Timestamp) {
         match event {
             DeployEvent::Began(goal) => {
@@ -199,7 +205,8 @@ impl DeployRecord {
         self.had_containers |= !containers.is_empty();
     }
 
-    /// Notes that a service has exited with 0 by itself. Returns whether the record has changed.
+    /// Records that a service has exited with code 0 on its own. Returns whether the record
+    /// changed.
     pub fn note_finished(&mut self, qualified: &str) -> bool {
         let mut services = self.services.values_mut();
         let service =
@@ -260,7 +267,8 @@ impl DeployRecord {
         }
     }
 
-    /// For a service without a goal, as after a deploy by version 0.6.0.
+    /// Returns the revision of an image whose service has no desired state, as after a deploy by
+    /// version 0.6.0.
     pub fn revision_of_image(&self, image: &str) -> ProjectRevision {
         let commit = self
             .commit

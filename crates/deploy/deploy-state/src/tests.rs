@@ -37,7 +37,7 @@ fn began(commit: &str, outdated: &[&str]) -> DeployEvent {
     })
 }
 
-/// The container `a` has passed at the commit `one`.
+/// Returns a record in which container `a` has passed its checks at commit `one`.
 fn deployed() -> DeployRecord {
     let mut record = DeployRecord::new("shop");
     let passed = DeployEvent::Passed {
@@ -86,7 +86,8 @@ fn stopped_worker_differs_unless_it_finished_by_itself() {
     );
 }
 
-/// The container `a`, `uptime` seconds after a run of `ran_for` seconds that ended with this exit code.
+/// Returns container `a`, `uptime` seconds after a run of `ran_for` seconds that exited with
+/// `exit_code`.
 fn restarted(exit_code: i64, ran_for: u64, uptime: u64) -> DeployedContainer {
     DeployedContainer {
         restart: Some(Restart {
@@ -183,7 +184,7 @@ const SUCCEEDED: DeployEvent = DeployEvent::Succeeded {
     covers_all_hosts: true,
 };
 
-/// Begins a deploy beside this container, and returns the service's behaviour before it.
+/// Begins a deploy while `container` exists, and returns the service's baseline behaviour.
 fn behaviour_before(
     record: &mut DeployRecord,
     event: DeployEvent,

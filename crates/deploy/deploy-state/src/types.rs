@@ -1,4 +1,4 @@
-//! The events and results that commands and agents exchange.
+//! The deploy events and statuses that the CLI and the agents exchange.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use super::baseline::Baseline;
 use api_types::{DeployProgress, DifferenceKind};
 
-/// Follows the commit of a checkout with changes.
+/// Suffix of the commit hash if the checkout has uncommitted changes.
 pub const DIRTY: &str = "-dirty";
 
 /// A version of a project. Both keys are null if it is unknown.
@@ -29,7 +29,7 @@ impl ProjectRevision {
         *self != Self::default()
     }
 
-    /// The commit, if it is all that the checkout had.
+    /// Returns the commit, unless the checkout had uncommitted changes.
     pub fn clean_commit(&self) -> Option<&str> {
         self.commit
             .as_deref()
@@ -162,13 +162,15 @@ impl ServiceStatus {
             .any(|container| container.id == id && !container.is_outdated)
     }
 
-    /// The difference, unless a running deploy is about to remove it.
+    /// Returns the difference from the desired state, unless a running deploy is about to resolve
+    /// it.
     pub fn lasting_difference(&self) -> Option<&Difference> {
         let is_expected = self.is_deploying && self.progress == DeployProgress::Pending;
         self.difference.as_ref().filter(|_| !is_expected)
     }
 
-    /// The lasting difference, or else the warning.
+    /// Returns [`Self::lasting_difference`] if the service has a difference, and its warning
+    /// otherwise.
     pub fn reported_difference(&self) -> Option<&Difference> {
         match self.difference {
             Some(_) => self.lasting_difference(),
@@ -177,14 +179,15 @@ impl ServiceStatus {
     }
 }
 
-/// The hosts of a project, as one of them knows them.
+/// The hosts of a project, as recorded by one of them.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ProjectHosts {
     pub project: String,
     /// The members that took part in this host's last deploy.
     pub of_last_deploy: Vec<String>,
-    /// Those of the last successful `up` or `down` that reached all hosts, and of all deploys since. `None` before the first.
+    /// The hosts of the last successful `up` or `down` that reached all hosts, plus those of all
+    /// later deploys. `None` until there has been such a command.
     pub current: Option<BTreeSet<String>>,
 }
 
@@ -203,7 +206,8 @@ pub struct ContainerStatus {
 }
 
 impl ContainerStatus {
-    /// Names its revision, and says whether the last deploy has brought it or should have replaced it.
+    /// Describes the container's revision, and whether it is old, new or unchanged in the last
+    /// deploy.
     pub fn describe_revision(&self) -> String {
         let age = match (self.is_outdated, self.is_new) {
             (true, _) => "old",

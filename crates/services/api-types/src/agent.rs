@@ -1,4 +1,4 @@
-//! Readiness of an agent, and its directory for stand-ins.
+//! API types for an agent's readiness and its stand-in directory.
 
 use std::collections::BTreeMap;
 
@@ -27,7 +27,8 @@ pub struct AgentStatus {
 }
 
 impl AgentStatus {
-    /// Returns the warning for readers of the catalog, if no changes reach it.
+    /// Returns a warning that the catalog may be stale, if the agent receives no updates from the
+    /// cluster.
     pub fn staleness(&self) -> Option<Problem> {
         let is_stale = self.awaited.iter().any(|part| part == View::CHANGES);
         is_stale.then(|| {

@@ -1,4 +1,4 @@
-//! Outcomes of drains, waits and changes of the gossip keys.
+//! API types for the results of drains, waits and gossip key changes.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,4 @@
-//! The homes of services with data.
+//! API types for the homes of stateful services.
 
 use catalog::HomeReason;
 use schemars::JsonSchema;

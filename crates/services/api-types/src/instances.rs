@@ -1,4 +1,4 @@
-//! Instances of services.
+//! API types for service instances.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -152,7 +152,7 @@ pub fn mode_of(service: &Service) -> Mode {
 }
 
 impl Instance {
-    /// Converts an instance of a snapshot.
+    /// Converts a catalog record. `snapshot` determines whether its host is dead.
     pub fn of(snapshot: &Snapshot, record: &Service) -> Self {
         Self {
             down: snapshot.is_down(record),
@@ -160,7 +160,7 @@ impl Instance {
         }
     }
 
-    /// Returns whether the instance was stopped or removed, unlike one of a dead host.
+    /// Returns whether the instance was stopped or removed, as opposed to lost with a dead host.
     pub fn is_removed(&self) -> bool {
         self.is_gone() && !self.down
     }
@@ -170,33 +170,33 @@ impl Instance {
         self.status == InstanceStatus::Tombstone
     }
 
-    /// Returns its status as commands show it.
+    /// Returns the instance's status as the CLI displays it.
     pub fn shown_status(&self) -> &str {
         self.status.shown(self.down)
     }
 
-    /// Returns the name of its service in the Compose file, if it is part of a project.
+    /// Returns the instance's Compose service name, if it is part of a project.
     pub fn short_name(&self) -> Option<&str> {
         let project = &self.project.as_ref()?.name;
         self.name.strip_prefix(project)?.strip_prefix('/')
     }
 
-    /// Returns whether it is healthy and not drained.
+    /// Returns whether the instance is healthy and not drained.
     pub fn is_alive(&self) -> bool {
         self.status == InstanceStatus::Alive
     }
 
-    /// Returns whether it or its host is drained.
+    /// Returns whether the instance or its host is drained.
     pub fn is_draining(&self) -> bool {
         self.status == InstanceStatus::Draining
     }
 
-    /// Returns whether its check fails, or its container has crashed.
+    /// Returns whether the instance fails its health check, or its container has crashed.
     pub fn is_unhealthy(&self) -> bool {
         self.status == InstanceStatus::Unhealthy
     }
 
-    /// Returns whether the instance is a pod of Kubernetes: only these have a UUID as their ID.
+    /// Returns whether the instance is a Kubernetes pod: only pods have a UUID as their ID.
     pub fn is_pod(&self) -> bool {
         let groups = self.id.split('-').map(str::len);
         groups.eq([8, 4, 4, 4, 12])
@@ -207,14 +207,15 @@ impl Instance {
         self.ports.iter().filter(|port| port.service_port != 0)
     }
 
-    /// Returns the ports to which stand-ins lead.
+    /// Returns the private ports without a service port, which clients reach through stand-ins.
     pub fn named_ports(&self) -> impl Iterator<Item = &Port> {
         self.ports
             .iter()
             .filter(|port| port.service_port == 0 && port.private.is_some())
     }
 
-    /// Returns whether other hosts cannot reach one of its ports: it is private, and its host has no gossip key.
+    /// Returns whether the instance has a private port that other hosts cannot reach, because its
+    /// host has no gossip key for tunnels.
     pub fn lacks_tunnel(&self) -> bool {
         self.ports
             .iter()
@@ -286,5 +287,5 @@ pub struct Named {
     pub trouble: Option<String>,
 }
 
-/// Evidence of failed checks, by host and ID of the instance.
+/// Descriptions of failed health checks, keyed by host name and instance ID.
 pub type Failures = BTreeMap<(String, String), String>;

@@ -1,5 +1,5 @@
-//! The documents of `/api/v2` that depend on no data plane, so that their readers compile without one. `api::schema` exports
-//! them with all others, and has the rules for changing them.
+//! The `/api/v2` types that depend on no data plane, so that API clients compile without one.
+//! `api::schema` re-exports them with the other API types, and states the rules for changing them.
 
 mod agent;
 mod commands;

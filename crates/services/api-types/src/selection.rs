@@ -1,15 +1,15 @@
-//! Selection of instances by a name or an ID that a user has typed. Pure.
+//! Selection of instances by a name or an ID that a user has typed. No I/O.
 
 use crate::Instance;
 
 /// Minimum length of an ID prefix.
 pub const PREFIX_CHARS_MIN: usize = 4;
-/// Length of a container's ID in a record, and as `docker run` prints it.
+/// Length of a container ID in a catalog record, and as `docker run` prints it.
 pub const SHORT_ID_CHARS: usize = 12;
 pub const FULL_ID_CHARS: usize = 64;
 
-/// Returns the ID that a container has as an instance, if the word is a longer beginning of the container's ID or all of
-/// it. Other words are returned unchanged.
+/// Shortens a full container ID, or a long prefix of one, to the instance ID. Other strings are
+/// returned unchanged.
 pub fn short_id(word: &str) -> &str {
     let is_hexadecimal = word.bytes().all(|byte| byte.is_ascii_hexdigit());
     match is_hexadecimal && (SHORT_ID_CHARS..=FULL_ID_CHARS).contains(&word.len()) {
@@ -18,12 +18,14 @@ pub fn short_id(word: &str) -> &str {
     }
 }
 
-/// Returns whether a word is the beginning of an instance's ID, or a longer ID of its container.
+/// Returns whether `word` is a prefix of the instance ID `id`, or a longer form of the same
+/// container ID.
 pub fn begins_id(word: &str, id: &str) -> bool {
     (word.chars().count() >= PREFIX_CHARS_MIN && id.starts_with(word)) || id == short_id(word)
 }
 
-/// Returns the instances with this ID or, if there are none, those for which the word [`begins_id`].
+/// Returns the instances with exactly this ID or, if there are none, those that match by
+/// [`begins_id`].
 pub fn by_id<'a>(id: &str, instances: &'a [Instance]) -> Vec<&'a Instance> {
     let matching = instances.iter().filter(|other| begins_id(id, &other.id));
     let (exact, longer): (Vec<_>, _) = matching.partition(|other| other.id == id);

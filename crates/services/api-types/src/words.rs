@@ -1,6 +1,8 @@
-//! The states, outcomes, kinds and modes in documents. The fields that hold them describe each word.
+//! String enums of the API: states, outcomes, kinds and modes. The fields that hold them document
+//! each value.
 //!
-//! An agent of another version may send other words. Readers keep these, so that they can show them and pass them on.
+//! An agent of another version may send unknown values. These are preserved, so that clients can
+//! display and forward them.
 
 use std::{borrow::Cow, fmt};
 
@@ -15,12 +17,12 @@ macro_rules! words {
         #[derive(Debug, Clone, PartialEq, Eq)]
         pub enum $name {
             $($variant,)+
-            /// A word that this version does not know; empty for a missing key.
+            /// A value that this version does not know; empty for a missing key.
             Other(String),
         }
 
         impl $name {
-            /// The words that this version knows.
+            /// The values that this version knows.
             pub const WORDS: &[&str] = &[$($word),+];
 
             pub fn as_str(&self) -> &str {
@@ -64,7 +66,8 @@ macro_rules! words {
             }
         }
 
-        /// Any string, since some fields repeat the word of a record. The others list their words.
+        /// The schema is any string, since some fields copy a value from a catalog record. The
+        /// other fields list their values themselves.
         impl JsonSchema for $name {
             fn inline_schema() -> bool {
                 true
@@ -82,7 +85,7 @@ macro_rules! words {
 }
 
 words! {
-    /// The part that a service has in the last deploy of its host.
+    /// A service's progress in the last deploy on its host.
     DeployProgress {
         Excluded = "excluded",
         Unchanged = "unchanged",
@@ -96,14 +99,14 @@ words! {
         Recycling = "recycling",
         Failing = "failing",
     }
-    /// The way in which the containers of a service differ from what should run.
+    /// How the containers of a service differ from the desired state.
     DifferenceKind {
         Outdated = "outdated",
         Stopped = "stopped",
         Restarting = "restarting",
         Unhealthy = "unhealthy",
     }
-    /// Kind of reason why instances of a service get no calls.
+    /// Category of the reason why instances of a service get no traffic.
     CauseCode {
         DeadHost = "dead-host",
         EmptyHome = "empty-home",
@@ -122,7 +125,7 @@ words! {
         Draining = "Draining",
     }
 
-    /// The way in which a service or a port is proxied.
+    /// The proxy mode of a service or a port.
     Mode {
         Http = "http",
         Tcp = "tcp",
@@ -136,13 +139,13 @@ words! {
         Udp = "udp",
     }
 
-    /// The way to a private port.
+    /// How a private port can be reached.
     PrivateAccess {
         Tunnel = "tunnel",
         Local = "local",
     }
 
-    /// Reason why a port does not lead to an instance.
+    /// Reason why a port is not routed to an instance.
     RouteObstacle {
         NotAlive = "not-alive",
         Reserve = "reserve",
@@ -167,7 +170,7 @@ words! {
         Left = "left",
     }
 
-    /// The program that gossips for a host.
+    /// The gossip implementation that a host runs.
     HostKind {
         Sidecar = "sidecar",
         GoSidecar = "go-sidecar",
@@ -184,7 +187,7 @@ words! {
         None = "none",
     }
 
-    /// Outcome of a command that takes or ends a host's turn.
+    /// Outcome of a request to acquire or release a host's deploy lock.
     TurnOutcome {
         Granted = "granted",
         Held = "held",
@@ -218,7 +221,8 @@ words! {
 }
 
 impl InstanceStatus {
-    /// Returns it as commands show it. The API has one word for instances that were stopped and for those of a dead host.
+    /// Returns the status as the CLI displays it. The API uses `Tombstone` both for stopped
+    /// instances and for those on a dead host.
     pub fn shown(&self, is_host_dead: bool) -> &str {
         match self {
             Self::Tombstone if is_host_dead => "Down",
