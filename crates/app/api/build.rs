@@ -1,4 +1,5 @@
-//! Compresses the files that the API serves, to a quarter of their size in the program. See `http::embedded`.
+//! Compresses the static files that the API serves, to a quarter of their size in the binary. See
+//! `http::embedded`.
 
 use std::{
     env, fs,
@@ -17,7 +18,7 @@ fn main() -> io::Result<()> {
     let directory = PathBuf::from(env::var_os("OUT_DIR").expect("Cargo sets OUT_DIR"));
     for entry in fs::read_dir(PAGE)? {
         let path = entry?.path();
-        // Editors leave links without a target.
+        // Skip the dangling symlinks that editors leave behind.
         if path.is_file() {
             compress(&path, &directory)?;
         }

@@ -23,7 +23,7 @@ const TOKENS_MAX: usize = 16;
 const TOKEN_BYTES_MIN: usize = 16;
 /// Maximum length of a token; longer ones might not fit into a request head with other fields.
 const TOKEN_BYTES_MAX: usize = 512;
-/// Format of a token, for error messages.
+/// Description of the token format, for error messages.
 pub const EXPECTED: &str =
     "16 to 512 letters, digits or characters of -._~+/=, for example from `openssl rand -hex 32`";
 

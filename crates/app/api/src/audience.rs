@@ -1,19 +1,19 @@
-//! Concealment of the arguments and output of checks from remote clients without a token. Pure.
+//! Redacts the arguments and output of health checks for remote clients without a token. No I/O.
 //!
-//! A command line, a header or a URL may hold a password, and errors, output and remedies repeat them in any form. So no
-//! text is searched for secrets: each one that derives from a check is replaced as a whole. All accessors of such texts
-//! take an [`Audience`].
+//! A command line, a header or a URL may hold a password, and errors, output and remedies may
+//! repeat it in any form. So instead of searching for secrets, every text that derives from a check
+//! is replaced as a whole. All accessors of such texts take an [`Audience`].
 
 use health::{CheckEvidence, CheckStatus};
 use problem::Problem;
 
-/// Replacement of a concealed text.
+/// Placeholder for redacted text.
 pub(crate) const HIDDEN: &str = "(hidden without the API token)";
 
-/// The reader of a document.
+/// The kind of API client, which determines whether a response is redacted.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Audience {
-    /// A program of this host, or a client with a token.
+    /// A client on this host, or a client with a token.
     Operator,
     /// Any other client.
     Anonymous,
@@ -25,7 +25,7 @@ impl Audience {
         if self == Self::Operator {
             return check.clone();
         }
-        // Each field is named, so that a new one needs a decision.
+        // List every field, so that adding one forces a decision about redacting it.
         CheckStatus {
             service: check.service.clone(),
             kind: check.kind.clone(),

@@ -1,4 +1,4 @@
-//! Ages and durations as text for people. Pure.
+//! Human-readable formatting of ages and durations. No I/O.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ pub fn age(then: &str, now: &str) -> String {
     let (Ok(then), Ok(now)) = (then.parse::<Timestamp>(), now.parse::<Timestamp>()) else {
         return "-".to_owned();
     };
-    // The zero time of a Go agent means unset.
+    // A Go Sidecar agent sends the zero time to mean "unset".
     if then.as_second() <= 0 {
         return "-".to_owned();
     }

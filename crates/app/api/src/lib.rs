@@ -1,7 +1,7 @@
-//! The agent's interfaces for programs and people: HTTP API and web page, metrics, and webhooks.
+//! The agent's external interfaces: HTTP API and web UI, metrics, and webhooks.
 //!
-//! All of them read published snapshots and status. Only the commands of `http` change state: the catalog's writer
-//! receives them through a queue.
+//! All of them read published snapshots and status. Only the commands of `http` change state: the
+//! catalog's writer receives them through a queue.
 
 pub mod api_tokens;
 mod audience;

@@ -1,8 +1,10 @@
-//! The state for a program on this host, such as the companion.
+//! The catalog state as served to a client on this host, such as `sidecar haproxy-api`.
 //!
-//! A static entry under the host's own name is announced at the advertised address, with a `Locality`. Readers of the state know
-//! no `Locality`, so they would share a per-host cache with other hosts, and its server would no longer see them as local clients.
-//! They therefore get the loopback address of the name: for this host's instance and, while that is healthy, for its counterparts.
+//! A static entry under the host's own name is announced at the advertised address, with a
+//! `Locality`. Clients of the state do not know about `Locality`, so they would spread a per-host
+//! service such as a cache over all hosts, and its server would no longer see them as local. They
+//! therefore get the loopback address that the name resolves to: for this host's instance and,
+//! while that is healthy, for the same service on other hosts.
 
 use std::{
     collections::BTreeMap,
@@ -14,10 +16,11 @@ use std::{
 use catalog::{HostRecords, LocalHost, Port, Service, Snapshot, State};
 use net::http_client::url_address;
 
-/// What the ports of a service have in common on all hosts: its name, and their type, real port and service port.
+/// Identifies a port of a service across hosts: service name, protocol, real port and service port.
 type PortKey<'a> = (&'a str, &'a str, u16, u16);
 
-/// Returns the snapshot with the loopback addresses of the host's own names.
+/// Returns a copy of the snapshot in which static entries under the host's own names have loopback
+/// addresses.
 pub(crate) fn of(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
     let mut local = snapshot.clone();
     let loopback = loopback_addresses(snapshot, host);
@@ -48,7 +51,7 @@ pub(crate) fn of(snapshot: &Snapshot, host: &LocalHost) -> Snapshot {
     local
 }
 
-/// Returns whether the URL of a listener leads to this host.
+/// Returns whether a webhook listener's URL points to this host.
 pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
     let Some(address) = url_address(url) else {
         return false;
@@ -60,7 +63,8 @@ pub(crate) fn is_local_url(url: &str, host: &LocalHost) -> bool {
     }
 }
 
-/// Returns the ports of healthy own instances that this host reaches at the loopback address of its name.
+/// Returns the ports of healthy local instances that this host reaches at the loopback address of
+/// its own name.
 fn loopback_addresses<'a>(
     snapshot: &'a Snapshot,
     host: &LocalHost,
@@ -84,7 +88,8 @@ fn loopback_addresses<'a>(
     addresses
 }
 
-/// Returns the record with these addresses; `None` if it has none of the ports.
+/// Returns a copy of the record with its ports' addresses replaced from `addresses`; `None` if no
+/// port matches.
 fn with_addresses(record: &Service, addresses: &BTreeMap<PortKey<'_>, IpAddr>) -> Option<Service> {
     let address_of = |port: &Port| {
         addresses

@@ -1,6 +1,6 @@
-//! The document of `/api/v2/local`: the status of each part of this agent.
+//! The response of `/api/v2/local`: the status of each component of this agent.
 //!
-//! Each part publishes its own status. No decision depends on it.
+//! Each component publishes its own status. No decision depends on it.
 
 use std::{collections::BTreeMap, sync::Arc};
 
@@ -17,10 +17,10 @@ use crate::{
     webhooks::ListenerStatus,
 };
 
-/// Status receivers of all parts.
+/// Status receivers of all components of the agent.
 #[derive(Debug, Clone)]
 pub struct LocalStatus {
-    /// Returns the problems of the register.
+    /// Returns the problems in the agent's problem registry.
     pub problems: fn() -> Vec<problem::Problem>,
     /// Sources of services.
     pub sources_rx: watch::Receiver<Sources>,
@@ -32,7 +32,7 @@ pub struct LocalStatus {
     pub cluster_rx: watch::Receiver<ClusterStatus>,
     /// The data planes.
     pub planes: Reports,
-    /// Calls of this host's clients.
+    /// Traffic statistics of this host's clients.
     pub calls: traffic::HostTraffic,
     /// The DNS server, if it runs.
     pub dns: Option<Arc<dns::SharedStatus>>,
@@ -44,7 +44,7 @@ impl LocalStatus {
         self.planes.builtin().unwrap_or_default()
     }
 
-    /// The status of parts that do not run.
+    /// Returns a status in which no component is running.
     pub fn idle() -> Self {
         Self {
             problems: Vec::new,
@@ -72,12 +72,12 @@ impl LocalStatus {
         problems.map(|problem| audience.problem(problem)).collect()
     }
 
-    /// The check of an instance of this host.
+    /// Returns the health check of a local instance, redacted for `audience`.
     pub(crate) fn check(&self, id: &str, audience: Audience) -> Option<CheckStatus> {
         Some(audience.check(self.checks_rx.borrow().by_instance.get(id)?))
     }
 
-    /// Returns the document.
+    /// Builds the `/api/v2/local` response, redacted for `audience`.
     pub(crate) fn document(&self, audience: Audience) -> Local {
         let (planes, sources) = (&self.planes, self.sources());
         let mut checks = BTreeMap::new();
@@ -90,7 +90,8 @@ impl LocalStatus {
             sources,
             remarks: match audience {
                 Audience::Operator => self.sources_rx.borrow().remarks(),
-                // They repeat the problems of the sources as plain texts.
+                // The diagnostics repeat the sources' problems as plain text, which cannot be
+                // redacted.
                 Audience::Anonymous => Vec::new(),
             },
             checks,

@@ -46,7 +46,7 @@ pub struct Metrics {
     pub ready_rx: watch::Receiver<Vec<&'static str>>,
     /// Start time of the agent.
     pub started: SystemTime,
-    /// Version of the program.
+    /// Version of the `sidecar` binary.
     pub version: Version<'static>,
 }
 
@@ -65,7 +65,7 @@ impl MetricsText {
     }
 }
 
-/// A metric family without samples.
+/// A metric family whose name and type are not yet written.
 struct Family<'a> {
     text: &'a mut MetricsText,
     help: &'a str,

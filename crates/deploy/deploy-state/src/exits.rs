@@ -1,7 +1,8 @@
-//! The last exit of each deployed container, from Docker's events.
+//! Tracks the last exit of each deployed container from Docker's events.
 //!
-//! Docker cannot be asked later: a restart erases the exit code, and health checks soon push the event out of its buffer. No listing
-//! is involved, since a listing may be older or newer than an event.
+//! Docker cannot be asked afterwards: a restart erases the exit code, and health checks soon push
+//! the event out of its buffer. Container listings are not used, since a listing may be older or
+//! newer than an event.
 
 use std::{collections::HashMap, convert::Infallible, sync::Mutex, time::Duration};
 
@@ -12,10 +13,10 @@ use tokio::time::sleep;
 
 /// Delay before the next subscription after a failure.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
-/// Maximum number of containers. Only lost removal events lead there.
+/// Maximum number of tracked containers. Only reached if removal events are lost.
 const CONTAINERS_MAX: usize = 16_384;
 
-/// By the short ID of the container.
+/// The last run of each deployed container, keyed by short container ID.
 #[derive(Debug, Default)]
 pub(super) struct Exits(Mutex<HashMap<String, RunTracker>>);
 
@@ -25,7 +26,8 @@ impl Exits {
         last_run.exit_code.is_some().then_some(last_run)
     }
 
-    /// Follows the events without end. `finished` gets the name of each service whose container exits with 0 by itself.
+    /// Follows Docker's events forever. Calls `finished` with the name of each service whose
+    /// container exits with code 0 on its own.
     pub(super) async fn follow<F: Future<Output = ()>>(
         &self,
         mut client: DockerClient,
@@ -60,7 +62,7 @@ impl Exits {
         }
     }
 
-    /// Returns the ID of a container that has exited with 0 by itself.
+    /// Records an event. Returns the container's ID if it has just exited with code 0 on its own.
     fn apply<'event>(&self, event: &'event EngineEvent) -> Option<&'event str> {
         let mut trackers = lock(&self.0);
         let id = match &event.action {

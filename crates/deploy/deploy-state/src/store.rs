@@ -1,4 +1,5 @@
-//! This host's last deploy of each project: the file, and the comparison with the engine.
+//! Stores this host's last deploy of each project in a file, and compares it with the containers in
+//! Docker.
 
 use std::{
     sync::Arc,
@@ -34,19 +35,19 @@ const FILE: StateFile = StateFile {
 };
 /// Maximum number of projects. The oldest deploy is forgotten.
 const PROJECTS_MAX: usize = 128;
-/// Time for the engine while a member or a scrape waits.
+/// Timeout for Docker requests while another member or a metrics scrape is waiting.
 pub const ENGINE_TIMEOUT: Duration = Duration::from_secs(2);
-/// Time for the engine during a deploy, when it may be busy.
+/// Timeout for Docker requests during a deploy, when the daemon may be busy.
 pub const DEPLOY_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Content of the file.
+/// Content of `deploys.json`.
 #[derive(Debug, Default, Serialize, Deserialize)]
 struct Records {
-    /// The newest first.
+    /// One record per project, newest first.
     deploys: Vec<DeployRecord>,
 }
 
-/// Its methods return `None` if the engine does not answer.
+/// This host's deploy records. Methods return `None` if the Docker daemon does not respond.
 #[derive(Debug)]
 pub struct Deploys {
     views_rx: watch::Receiver<Arc<View>>,
@@ -76,8 +77,8 @@ impl Deploys {
         }
     }
 
-    /// Follows the exits of containers from the first deploy on, and records the services that finish their work. After a reboot,
-    /// the engine could not tell those from stopped ones.
+    /// Watches container exits from the first deploy on, and records the services that finish their
+    /// work. After a reboot, Docker could not tell those from stopped ones.
     pub async fn follow_exits(&self) {
         let Some(client) = self.docker.clone() else {
             return;
@@ -97,9 +98,9 @@ impl Deploys {
         }
     }
 
-    /// Returns whether the result is on disk.
+    /// Applies deploy events to a project's record. Returns whether the result was saved to disk.
     pub async fn apply(&self, project: &str, events: Vec<DeployEvent>) -> Option<bool> {
-        // Only the baselines depend on restarts.
+        // Only `Began` needs the restart history, to compute the baselines.
         let history = match events.first() {
             Some(DeployEvent::Began(_)) => History::Complete,
             _ => History::None,
@@ -126,7 +127,7 @@ impl Deploys {
         Some(self.directory.save_json(FILE, &*records).await)
     }
 
-    /// The hosts of one project, or of all.
+    /// Returns the recorded hosts of one project, or of all projects.
     pub async fn project_hosts(&self, project: Option<&str>) -> Vec<ProjectHosts> {
         let records = self.records.lock().await;
         let wanted = records
@@ -182,7 +183,8 @@ impl Deploys {
         Some(statuses)
     }
 
-    /// The running images. The engine of a host without projects is not asked.
+    /// Returns the images of the running services. Skips the Docker request if this host has no
+    /// project.
     pub async fn images(&self) -> Option<Vec<ServiceImage>> {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
@@ -222,7 +224,7 @@ impl Deploys {
         let catalog = self.views_rx.borrow().catalog.clone();
         let own = catalog.hosts.get(&*catalog.hostname);
         for record in own.iter().flat_map(|own| own.live()) {
-            // The check of a standby fails on purpose.
+            // The health check of a standby fails by design, so ignore its status.
             if let Some(container) = containers
                 .iter_mut()
                 .find(|container| container.id == record.id)

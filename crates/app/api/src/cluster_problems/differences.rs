@@ -1,4 +1,5 @@
-//! The warnings for deploys that did not finish, and for placed services that do not run. Pure.
+//! Warnings about unfinished deploys, and about services that are not running where they are
+//! placed. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,11 +10,11 @@ use sys::text::{abridged, some_of};
 
 use crate::schema::ClusterProblems;
 
-/// Maximum number of services in a sentence.
+/// Maximum number of services named in one message.
 const NAMED_MAX: usize = 8;
 
-/// Adds the warnings to the document, unless a container `is_reported` already. Returns the projects whose deploy is running or
-/// unfinished.
+/// Adds the warnings to `document`, except for containers that match `is_reported`. Returns the
+/// projects whose deploy is in progress or unfinished.
 pub(super) fn report<'a>(
     statuses: &[&'a ServiceStatus],
     is_reported: &dyn Fn(&str) -> bool,
@@ -91,7 +92,7 @@ fn is_unfinished(status: &ServiceStatus) -> bool {
     })
 }
 
-/// Says where each service runs which revision, the unfinished ones first.
+/// Describes which revision each service runs on which hosts, unfinished services first.
 fn revisions(statuses: &[&ServiceStatus]) -> String {
     let mut services = BTreeMap::<_, BTreeMap<String, BTreeSet<&str>>>::new();
     for status in statuses {

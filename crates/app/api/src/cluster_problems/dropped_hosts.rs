@@ -1,7 +1,9 @@
-//! Hosts that a project no longer uses, although their last deploy still lists services. Pure.
+//! Detects hosts that a project no longer uses, although their last deploy still lists services. No
+//! I/O.
 //!
-//! `sidecar up` and `down` do not contact a host that is missing from `sidecar.yaml`, so only the other hosts of its last deploy can
-//! tell. The rule compares no clocks: if such a host has since completed a command without it, that command was the later one.
+//! `sidecar up` and `down` do not contact a host that is missing from `sidecar.yaml`, so only the
+//! other hosts of its last deploy can tell that it was dropped. No clocks are compared: if one of
+//! those peers has since completed a command without the host, that command was the later one.
 
 use deploy_state::ServiceStatus;
 
@@ -10,7 +12,7 @@ use super::host_report::HostReport;
 /// The reports of some hosts, each with the name of its host.
 pub(super) type Reports<'a> = [(&'a str, &'a HostReport)];
 
-/// Whether the project of a status has dropped its host.
+/// Whether the project of `status` no longer uses the host that reported it.
 pub(super) fn is_dropped(status: &ServiceStatus, reports: &Reports<'_>) -> bool {
     let known_to = |host: &str| {
         let of_host = reports.iter().filter(|(name, _)| *name == host);
@@ -24,7 +26,7 @@ pub(super) fn is_dropped(status: &ServiceStatus, reports: &Reports<'_>) -> bool 
     !status.is_deploying && current.any(|hosts| !hosts.contains(&status.host))
 }
 
-/// Whether a host runs no service of the project of one of its `statuses`.
+/// Whether none of a host's `statuses` has a running container in the project of `status`.
 pub(super) fn is_idle(status: &ServiceStatus, statuses: &[ServiceStatus]) -> bool {
     let mut of_project = statuses
         .iter()
@@ -53,7 +55,8 @@ mod tests {
         *,
     };
 
-    /// Reads a history such as `up:one,two fail:one`, and returns the remedies that `status` gives. `db` never runs on `two`.
+    /// Replays a history such as `up:one,two fail:one`, and returns the remedies that `status`
+    /// suggests. `db` never runs on `two`.
     fn remedies(history: &str, web_runs_on_two: bool) -> Vec<String> {
         let mut records = ["one", "two"].map(|host| (host, DeployRecord::new("shop")));
         for (command, hosts) in history.split(' ').filter_map(|step| step.split_once(':')) {

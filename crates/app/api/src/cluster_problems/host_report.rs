@@ -1,4 +1,4 @@
-//! The answer of one agent to the question for its problems.
+//! One agent's response to a query for its problems.
 
 use deploy_state::{ProjectHosts, ServiceStatus};
 use problem::Problem;
@@ -10,7 +10,7 @@ use super::releases::Release;
 #[serde(default)]
 pub struct HostReport {
     pub(super) problems: Vec<Problem>,
-    /// `None` if its engine has not answered.
+    /// The releases that the host runs; `None` if its Docker daemon did not respond.
     pub(super) releases: Option<Vec<Release>>,
     pub(super) statuses: Vec<ServiceStatus>,
     pub(super) projects: Vec<ProjectHosts>,

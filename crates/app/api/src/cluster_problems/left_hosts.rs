@@ -1,4 +1,5 @@
-//! Hosts that have left with the last instances of services. Their records look like those of a planned stop. Pure.
+//! Reports hosts that left the cluster while running the last instances of a service. Their records
+//! look like those of a planned stop. No I/O.
 
 use std::time::Duration;
 
@@ -6,13 +7,14 @@ use catalog::{Service, Snapshot};
 use problem::Problem;
 use sys::text::at_most;
 
-/// Time before a leave in which the end of an instance counts as a part of it.
+/// An instance that stopped within this time before its host left counts as lost with the host.
 const FAREWELL: Duration = Duration::from_secs(10);
-/// Maximum number of hosts with a problem, and of services in one.
+/// Maximum number of hosts to report, and of services named for each.
 const HOSTS_MAX: usize = 16;
 const SERVICES_MAX: usize = 4;
 
-/// A problem ends when the host returns, its services run elsewhere, or the catalog forgets them.
+/// Returns one problem per such host. It clears when the host returns, its services run elsewhere,
+/// or the catalog forgets them.
 pub(super) fn problems(catalog: &Snapshot) -> Vec<Problem> {
     let mut by_name = None;
     let left = catalog.departed.values().filter(|host| !host.is_dead());

@@ -1,4 +1,4 @@
-//! The document of `/api/v2/problems`, from the answers of all hosts. Pure.
+//! Builds the response of `/api/v2/problems` from the reports of all hosts. No I/O.
 
 use catalog::Timestamp;
 use deploy_state::ServiceStatus;
@@ -11,18 +11,19 @@ use crate::schema::{ClusterProblem, ClusterProblems};
 /// Maximum number of problems of one host, and of all hosts. Failures come first.
 pub(super) const OF_HOST_MAX: usize = 32;
 const OF_CLUSTER_MAX: usize = 256;
-/// Maximum number of hosts in a sentence.
+/// Maximum number of hosts named in one message.
 const NAMED_MAX: usize = 4;
 
 #[derive(Debug)]
 pub(super) enum Answer {
     Report(HostReport),
     Silent,
-    /// Its version lacks the question.
+    /// The host's version does not support the query.
     Unasked,
 }
 
-/// `answers` are by the name of their host, and include that of `own_host`.
+/// Merges the hosts' responses. `answers` pairs each with its host name, and includes that of
+/// `own_host`.
 pub(super) fn document(
     answers: &[(String, Answer)],
     own_host: &str,
@@ -85,7 +86,7 @@ pub(super) fn document(
     document
 }
 
-/// Lists each problem once, unless this host has it too.
+/// Returns the other hosts' problems without duplicates, omitting those that this host has too.
 fn of_others(reports: &[(&str, &HostReport)], own_host: &str) -> Vec<ClusterProblem> {
     let own = reports.iter().find(|(host, _)| *host == own_host);
     let is_own = |problem: &Problem| own.is_some_and(|(_, own)| own.problems.contains(problem));

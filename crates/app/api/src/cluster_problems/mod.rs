@@ -1,9 +1,10 @@
-//! The problems of the whole cluster, by one question to each member. Without a reader, no host does anything for it.
+//! Collects the problems of the whole cluster with one query to each member. No host does any work
+//! until a client asks.
 //!
-//! - `merge`: the document, from the answers
-//! - `left_hosts`: hosts that can no longer be asked, and are missed
-//! - `releases`: the rule by which hosts run the same release
-//! - `differences`: unfinished deploys, and services that do not run
+//! - `merge`: builds the response from the members' reports
+//! - `left_hosts`: hosts that have left with the last instances of a service
+//! - `releases`: checks whether hosts run the same release
+//! - `differences`: unfinished deploys, and services that are not running
 //! - `dropped_hosts`: hosts that a project no longer uses
 //! - `deploys`: this host's last deploy of each project
 //! - `exits`: the last exit of each deployed container
@@ -46,19 +47,20 @@ use crate::{
     schema::{ClusterProblems, encode},
 };
 
-/// Time for a member.
+/// Timeout for a member's response.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(3);
-/// Maximum number of services in an answer. Those with a difference come first.
+/// Maximum number of service statuses in a report. Those with a difference come first.
 const STATUSES_MAX: usize = 256;
-/// Time for each host during which readers share a document. So the rate of questions does not grow with either.
+/// Cache lifetime of the merged response, per host in the cluster. The query rate thus grows with
+/// neither the number of clients nor the number of hosts.
 const SHARED_PER_HOST: Duration = Duration::from_millis(40);
 
-/// Question to another agent.
+/// Query for another agent's [`HostReport`].
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PeerQuestion {
-    /// Maximum number of problems in the answer.
+    /// Maximum number of problems in the response.
     problems: usize,
-    /// Asks only for the comparison of this project.
+    /// If set, requests only the deploy status of this project.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     project: Option<String>,
 }
@@ -69,18 +71,18 @@ impl peer_query::Question for PeerQuestion {
     type Answer = HostReport;
 }
 
-/// Asks the members, and answers them.
+/// Queries the other members for their problems, and responds to their queries.
 #[derive(Debug)]
 pub struct ProblemReader {
     gossip: Handle,
     views_rx: watch::Receiver<Arc<View>>,
     pub deploys: Deploys,
-    /// The latest document, and the end of its use.
+    /// The cached response body and its expiry time.
     latest: Mutex<Option<(String, Instant)>>,
 }
 
 impl ProblemReader {
-    /// Loads the deploys that earlier agents have noted.
+    /// Creates the reader, loading the deploy records that earlier agent processes saved.
     pub async fn load(
         gossip: Handle,
         views_rx: watch::Receiver<Arc<View>>,
@@ -96,7 +98,7 @@ impl ProblemReader {
         }
     }
 
-    /// Returns this host's report. Of a confidential problem, only the headline leaves its host.
+    /// Returns this host's report. For a confidential problem, it includes only the headline.
     pub async fn answer(&self, question: &PeerQuestion) -> HostReport {
         let project = question.project.as_deref();
         let images = async {
@@ -155,7 +157,7 @@ impl ProblemReader {
         document
     }
 
-    /// Also returns the number of hosts.
+    /// Queries all members and merges their reports. Also returns the number of hosts.
     async fn collect(&self) -> (ClusterProblems, usize) {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let mut members = self.gossip.members();
@@ -185,8 +187,8 @@ impl ProblemReader {
         )
     }
 
-    /// Compares a project on this host, and with `asks_peers` on the other hosts of its deploy that answer. Returns `None` if this
-    /// host's engine does not answer.
+    /// Returns a project's deploy status on this host and, with `asks_peers`, on the other hosts of
+    /// its deploy that respond. Returns `None` if the local Docker daemon does not respond.
     pub(crate) async fn compare(
         &self,
         project: &str,
@@ -204,8 +206,8 @@ impl ProblemReader {
         Some(own?.into_iter().chain(of_peers).collect())
     }
 
-    /// Compares all projects on this host. Other hosts are asked only about a project of which nothing runs here, since it may
-    /// have dropped this host.
+    /// Returns the deploy status of all projects on this host. Other hosts are queried only about a
+    /// project with nothing running here, since it may have dropped this host.
     pub(crate) async fn own_statuses(&self) -> Vec<ServiceStatus> {
         let statuses = self.deploys.compare(None, ENGINE_TIMEOUT).await;
         let own = HostReport {
@@ -226,7 +228,8 @@ impl ProblemReader {
         current.into_iter().cloned().collect()
     }
 
-    /// Returns the reports on a project of those other hosts of its last deploy that answer, each with its host's name.
+    /// Queries the other hosts of a project's last deploy. Returns the name and report of each one
+    /// that responds.
     async fn ask_peers_of(&self, project: &str) -> Vec<(String, HostReport)> {
         let own_name = self.views_rx.borrow().catalog.hostname.to_string();
         let known = self.deploys.project_hosts(Some(project)).await.pop();

@@ -1,4 +1,4 @@
-//! Whether the hosts of a service run the same release. Pure.
+//! Whether the hosts of a service run the same release. No I/O.
 //!
 //! Two builds of the same source have different IDs, so only their revisions can show that they differ.
 
@@ -11,16 +11,16 @@ use sys::text::{abridged, at_most};
 
 use crate::{durations::span, schema::ClusterProblems};
 
-/// Maximum number of services, and of hosts, in a sentence.
+/// Maximum number of services, and of hosts, named in one message.
 const NAMED_MAX: usize = 3;
 
-/// What one host runs of one service.
+/// The image and revision of a service on one host.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub(super) struct Release {
     pub(super) image: ServiceImage,
     #[serde(flatten)]
     pub(super) revision: ProjectRevision,
-    /// The time of the last deploy of its project.
+    /// When the service's project was last deployed.
     pub(super) deployed: Option<Timestamp>,
 }
 
@@ -67,7 +67,8 @@ impl Release {
         self.revision.differs_from(&other.revision) || (must_be_same_image && !is_same_image)
     }
 
-    /// The image store of containerd also has digests of local builds, whose names usually lack a registry or an owner.
+    /// Whether the image came from a registry. containerd's image store also has digests for local
+    /// builds, but their names usually lack a registry or an owner.
     fn is_pulled(&self) -> bool {
         !self.image.is_built && self.image.digests.iter().any(|digest| digest.contains('/'))
     }
@@ -113,7 +114,8 @@ fn project_of(service: &str) -> &str {
     service.rsplit_once('/').unwrap_or_default().0
 }
 
-/// Names the services in which a host differs from the latest deploy, and describes those hosts of the first one.
+/// Returns the names of the services for which a host differs from the latest deploy, and a
+/// description of the hosts of the first such service.
 fn find(services: &[(&str, Vec<OnHost<'_>>)], now: Timestamp) -> Option<(String, String)> {
     let (mut names, mut description) = (Vec::new(), None);
     for (name, hosts) in services {
@@ -137,7 +139,8 @@ fn find(services: &[(&str, Vec<OnHost<'_>>)], now: Timestamp) -> Option<(String,
 mod tests {
     use super::*;
 
-    /// `ID ORIGIN DEPLOY`. The origin is `built`, `loaded` or a digest; the deploy is `never`, `no-git` or a commit.
+    /// Parses `ID ORIGIN DEPLOY`. The origin is `built`, `loaded` or a digest; the deploy is
+    /// `never`, `no-git` or a commit.
     fn release(words: &str) -> Release {
         let words: Vec<_> = words.split(' ').collect();
         let image = ServiceImage {

@@ -7,10 +7,10 @@ use sys::text::at_most;
 use super::{LISTED_MAX, World};
 use crate::schema::{Endpoint, Host, HostKind, HostState, Instance, Route};
 
-/// Releases that do not know the labels.
+/// Version prefixes of the releases that do not support the load-balancing labels.
 const OLDER_VERSIONS: [&str; 3] = ["0.1.", "0.2.", "0.3."];
 
-/// Reports the effect of the labels on a route.
+/// Reports the effect of the load-balancing labels on a route.
 pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
     let Some(balancing) = &route.balancing else {
         return Vec::new();
@@ -86,7 +86,8 @@ pub(super) fn effects(route: &Route, world: &World) -> Vec<Finding> {
     steps
 }
 
-/// The same for all routes of an instance's service, with the role of the instance.
+/// Like `effects`, for all routes of an instance's service. Also warns if the instance is a backup
+/// that gets all traffic.
 pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
     let mut steps = Vec::new();
     for route in routes_of(instance, world).take(LISTED_MAX) {

@@ -26,7 +26,7 @@ pub(super) fn explain(instance: &Instance, world: &World) -> Part {
     steps.extend([record(instance, world), host(instance, world)]);
     steps.extend(world.broken_paths(Mark::Failed, |peer| peer == instance.hostname));
     if !instance.is_gone() {
-        // The clients of those hosts do not reach this instance.
+        // Clients on the unreachable hosts cannot reach this instance.
         steps.extend(world.broken_paths(Mark::Warning, |_| is_own));
         steps.extend(ports(instance, world));
     }
@@ -90,7 +90,8 @@ fn sources(instance: &Instance, world: &World) -> Vec<Finding> {
     vec![unlisted.into()]
 }
 
-/// Returns the command that lists the objects of a pod's service; `None` for a container. A record has no namespace.
+/// Returns the `kubectl` command that lists the `objects` of a pod's service; `None` for a
+/// container. It searches all namespaces, as a record does not store one.
 fn kubectl_get(objects: &str, instance: &Instance) -> Option<String> {
     let label = shell_word(&format!("ServiceName={}", instance.name));
     instance
@@ -347,7 +348,7 @@ fn claim(claim: &Port) -> Finding {
     }
 }
 
-/// Reports the ports that would not route to the instance even after the other faults are corrected.
+/// Reports the ports that would not route to the instance even once its other failures are fixed.
 fn exclusions(instance: &Instance, world: &World) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let own =

@@ -1,4 +1,4 @@
-//! Steps about the local ports of a guest.
+//! Explanation steps for the local ports of a guest.
 
 use problem::{Finding, Mark};
 
@@ -42,7 +42,7 @@ pub(super) fn serving(
     one_is_enough(steps.collect())
 }
 
-/// Makes warnings of the ports that are not served, if another one is.
+/// Downgrades failed steps to warnings if at least one port is served.
 pub(super) fn one_is_enough(mut steps: Vec<Finding>) -> Vec<Finding> {
     if steps.iter().any(|step| step.state != Mark::Failed) {
         for step in &mut steps {

@@ -1,4 +1,4 @@
-//! Step about instances that are published only at a loopback address.
+//! Explanation step for instances that are published only on a loopback address.
 
 use std::net::IpAddr;
 
@@ -6,7 +6,8 @@ use problem::{Finding, Problem};
 
 use crate::schema::{Instance, Port, PrivateAccess};
 
-/// Tells which hosts use such an instance at a service port, if one of `instances` is one.
+/// If one of `instances` serves `service_port` on a loopback address, explains how other hosts
+/// reach it.
 pub(super) fn users<'a>(
     instances: impl IntoIterator<Item = &'a Instance>,
     service_port: u16,

@@ -1,8 +1,9 @@
-//! Explains why a service is routed on a host or not, in steps from the container to the client: source, check, record,
-//! host, ports, route, data plane. Pure: the agent and `sidecar explain` pass the same [`World`].
+//! Explains why a service is or is not routed on a host, in steps from the container to the client:
+//! source, check, record, host, ports, route, data plane. No I/O: the agent and `sidecar explain`
+//! pass the same [`World`].
 //!
-//! Records, routes and listeners decide whether a step has failed. The texts of a fault are those of the register of
-//! problems; an agent without one provides a plain cause.
+//! Records, routes and listeners decide whether a step has failed. The text of a failure comes from
+//! the agent's problem registry; if that has no entry, a generic cause is shown.
 
 mod balancing;
 mod instance;
@@ -34,7 +35,7 @@ use crate::schema::{Explanation, Part};
 const INSTANCES_MAX: usize = 50;
 /// Maximum number of endpoints, claims or problems in one list.
 const LISTED_MAX: usize = 16;
-/// The command that examines a host.
+/// The command that diagnoses a host.
 const DOCTOR: &str = "sidecar doctor";
 
 /// Explains the instances or the port that the subject selects.
@@ -85,7 +86,8 @@ fn port_of(subject: &str) -> Option<u16> {
     subject.parse().ok().filter(|port| *port != 0)
 }
 
-/// Returns a part that is routed if none of its steps has failed. A problem that concerns several steps is shown once.
+/// Builds one part of an explanation, which counts as routed if none of its steps has failed. A
+/// problem that concerns several steps is shown once.
 fn part(title: String, mut steps: Vec<Finding>) -> Part {
     let routed = !has_failed(&steps);
     let mut seen = BTreeSet::new();
@@ -101,7 +103,7 @@ fn has_failed(steps: &[Finding]) -> bool {
     steps.iter().any(|step| step.state == Mark::Failed)
 }
 
-/// Returns a problem of the register as a step.
+/// Converts a registered problem to an explanation step.
 fn as_step(step: &str, state: Mark, problem: &Problem) -> Finding {
     Finding {
         step: step.to_owned(),

@@ -1,4 +1,4 @@
-//! Steps about the data plane that serves a route.
+//! Explanation steps for the data plane that serves a route.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -71,7 +71,8 @@ pub(super) fn serving(route: &Route, world: &World) -> Vec<Finding> {
     steps
 }
 
-/// Reports the ports that a companion cannot reach. The agent does not know whether one serves this host.
+/// Reports the private ports that `sidecar haproxy-api` cannot reach. The agent does not know
+/// whether that process serves this host.
 fn unpublished(route: &Route, world: &World) -> Vec<Finding> {
     let instances = world.instances.iter();
     let serving =
@@ -93,7 +94,8 @@ fn needs_builtin(route: &Route) -> bool {
     route.private || route.balancing.is_some()
 }
 
-/// Returns the trouble of a data plane other than the built-in proxy; `None` if it serves nothing.
+/// Returns the error, if any, of a data plane other than the built-in proxy. The outer option is
+/// `None` if that data plane serves nothing.
 fn other_trouble<'a>(plane: &PlaneKind, world: &'a World) -> Option<Option<&'a str>> {
     let local = &world.local;
     match (plane, &local.haproxy, &local.kernel, &local.envoy) {
@@ -116,12 +118,12 @@ fn listener<'a>(route: &Route, world: &'a World) -> Option<&'a ProxyPort> {
     };
     ports
         .iter()
-        // The ports of a guest have other numbers.
+        // A guest listens on local ports whose numbers differ from the service ports.
         .filter(|_| world.overview.guest.is_none())
         .find(|port| port.service_port == route.service_port)
 }
 
-/// Reports a fault of the kernel data plane. The port works nevertheless.
+/// Reports an error of the kernel data plane as a warning, since the port still works.
 fn kernel_fault(world: &World) -> Vec<Finding> {
     let kernel = world.local.kernel.as_ref();
     let Some(trouble) = kernel.and_then(|kernel| kernel.trouble.as_ref()) else {
@@ -183,7 +185,7 @@ pub(super) fn avoided(route: &Route, routed: &Endpoint, world: &World) -> Option
     Some(avoided.run(format!("nc -vz {host} {port}")).into())
 }
 
-/// Names the address of an endpoint, and the tunnel to it.
+/// Formats an endpoint's address, and its tunnel if it has one.
 pub(super) fn way(Endpoint { address, via, .. }: &Endpoint) -> String {
     match via {
         Some(via) => format!("{address} through a tunnel to {via}"),

@@ -79,7 +79,8 @@ pub(super) fn explain(port: u16, world: &World) -> Part {
     part(format!("service port {port}"), steps)
 }
 
-/// Reports the instances of other services that claim this port of its owner.
+/// Reports the instances of other services that are excluded because they claim the same service
+/// port.
 pub(super) fn rivals(claim: &Port, world: &World) -> Vec<Finding> {
     let excluded = world.routes.excluded.iter();
     let rivals = excluded.filter(|other| {
@@ -102,7 +103,7 @@ fn details(id: &str) -> String {
     format!("sidecar explain {}", shell_word(id))
 }
 
-/// Names an instance.
+/// Returns an instance's display name: service, ID and host.
 pub(super) fn title(instance: &Instance) -> String {
     format!("{} {} at {}", instance.name, instance.id, instance.hostname)
 }
@@ -131,7 +132,7 @@ fn endpoints(route: &Route, world: &World) -> Vec<Finding> {
     steps
 }
 
-/// Reports an instance that listens at this port, which users mistake for its service port.
+/// Reports an instance that listens on this port, in case the user mistook it for the service port.
 fn real_port(port: u16, world: &World) -> Option<Finding> {
     let listens = |instance: &&Instance| instance.ports.iter().any(|real| real.port == port);
     let mut listening = world.instances.iter().filter(listens);

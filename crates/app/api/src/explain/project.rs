@@ -1,4 +1,5 @@
-//! Steps for an instance of a Compose project: its named ports, and the way from this host's stand-in to it.
+//! Explanation steps for an instance of a Compose project: its named ports, and the route to it
+//! from this host's stand-in.
 
 use problem::{Finding, Mark, Problem};
 use routes::{DATA_PART, REDEPLOY, restore_advice};
@@ -30,7 +31,8 @@ pub(super) fn ports(instance: &Instance) -> Vec<Finding> {
     vec![Finding::ok("ports", what)]
 }
 
-/// Reports the home of a service, and split data. For an instance on another `host`, which gets no callers, that is a failure.
+/// Reports a service's home, and data that is split across hosts. Split data is a failure if `host`
+/// runs a second copy, which gets no traffic.
 pub(super) fn data(service: &str, host: Option<&str>, world: &World) -> Vec<Finding> {
     let mut steps = Vec::new();
     if let Some(home) = world.homes.of(service) {
@@ -165,7 +167,7 @@ fn route(instance: &Instance, port: &Port, world: &World) -> Vec<Finding> {
     world.fault("route", &instance.id, unrouted.run(DOCTOR))
 }
 
-/// Reports that the clients of this host's stand-in do not seem to speak HTTP.
+/// Warns if the clients of this host's stand-in do not seem to speak HTTP.
 fn wrong_mode(route: &Route, world: &World) -> Option<Finding> {
     let mut ports = world.proxy.stand_ins.get(&route.service)?.iter();
     let port =
@@ -174,7 +176,7 @@ fn wrong_mode(route: &Route, world: &World) -> Option<Finding> {
     refusals::wrong_mode(route, port, fix).map(Finding::from)
 }
 
-/// `db:5432`, or `dns:53/udp`.
+/// Formats a named port as `db:5432` or `dns:53/udp`.
 fn address(instance: &Instance, port: &Port) -> String {
     let service = instance.short_name().unwrap_or_default();
     let suffix = if port.kind == Transport::Udp {

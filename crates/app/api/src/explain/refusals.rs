@@ -1,4 +1,5 @@
-//! The clients that the built-in proxy has refused: other machines at a private route, and other protocols in mode http.
+//! Explanation steps for clients that the built-in proxy has rejected: other machines on a private
+//! route, and non-HTTP protocols in mode http.
 
 use std::net::IpAddr;
 
@@ -9,7 +10,7 @@ use sys::text::counted;
 use super::World;
 use crate::schema::{Mode, Proxy, ProxyPort, Route};
 
-/// Returns the warning about the last clients that the proxy has refused at a route, while that is private.
+/// Returns a warning about the latest clients that the proxy has rejected on a private route.
 pub fn refused_clients(route: &Route, proxy: &Proxy) -> Option<Problem> {
     let (ports, protocol) = match route.mode {
         Mode::Udp => (&proxy.udp_ports, "UDP port"),
@@ -41,8 +42,9 @@ pub(super) fn refused(route: &Route, world: &World) -> Vec<Finding> {
     problems.chain(protocol).map(Finding::from).collect()
 }
 
-/// Returns a warning if the proxy's own responses at the `port` of a route suggest that the service needs mode tcp, with
-/// the `fix` that selects this mode. It is no problem of the agent, since any stray client can cause it.
+/// Returns a warning if the proxy's own error responses on `port` suggest that the service needs
+/// mode tcp; `fix` says how to select that mode. The agent does not register this as a problem,
+/// since any stray client can cause it.
 pub(super) fn wrong_mode(route: &Route, port: &ProxyPort, fix: &str) -> Option<Problem> {
     if !matches!(route.mode, Mode::Http | Mode::Ws) {
         return None;

@@ -1,4 +1,4 @@
-//! Steps for the instances that routes keep while their host is silent.
+//! Explanation steps for instances that stay in their routes while their host is unresponsive.
 
 use catalog::SILENCE_GRACE;
 use problem::{Finding, Problem};
@@ -6,13 +6,13 @@ use problem::{Finding, Problem};
 use super::{LISTED_MAX, World};
 use crate::schema::{Endpoint, Instance, Route};
 
-/// Reports the silent instances of a route.
+/// Reports the instances of a route whose hosts are unresponsive.
 pub(super) fn of_route(route: &Route) -> impl Iterator<Item = Finding> {
     let listed = route.silent.iter().take(LISTED_MAX);
     listed.map(|endpoint| awaited(route, endpoint))
 }
 
-/// Reports the routes that keep an instance.
+/// Reports the routes that keep an instance although its host is unresponsive.
 pub(super) fn of_instance(instance: &Instance, world: &World) -> Vec<Finding> {
     let is_instance =
         |endpoint: &&Endpoint| endpoint.hostname == instance.hostname && endpoint.id == instance.id;

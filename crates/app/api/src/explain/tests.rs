@@ -485,7 +485,7 @@ fn problems_of_the_register_replace_plain_causes() {
 .assert_eq(&explained("web", &world));
     let excluded = explain("shop", &world).parts.remove(0).steps.pop().unwrap();
     assert_eq!(excluded, world.local.problems[7].clone().into());
-    // Listeners decide, whatever the register has.
+    // The listener state decides, whatever the problem registry says.
     world.proxy.ports[0].listening = true;
     assert!(explain("web", &world).routed);
 }

@@ -20,7 +20,8 @@ pub(super) fn explain(subject: &str, world: &World) -> Part {
     };
     let containers = world.containers.iter().filter(is_meant).take(LISTED_MAX);
     let mut steps = world.remarks(&[subject]);
-    // The reason for an absence comes first. Of a container that should be announced, the remarks say more.
+    // List the reasons for a missing container first. For a container that should be announced, the
+    // discovery diagnostics are more informative, so they precede it.
     let (absent, present): (Vec<_>, Vec<_>) = containers
         .map(|related| container(related, subject))
         .partition(|step| step.state == Mark::Failed);
@@ -109,7 +110,8 @@ fn is_in_known_project(subject: &str, world: &World) -> bool {
         .is_some_and(|(name, _)| projects.any(|project| project.name == name))
 }
 
-/// Lists the services that a word may mean, if it names a service of several projects, or a project.
+/// Lists the services that `subject` may mean, if it names a project, or a service of several
+/// projects.
 fn candidates(subject: &str, world: &World) -> Option<Problem> {
     let (mut names, mut fault) = (
         world.in_projects(subject),

@@ -1,4 +1,4 @@
-//! The documents that an explanation is made from.
+//! The agent state from which an explanation is built.
 
 use std::{
     collections::BTreeSet,
@@ -21,10 +21,11 @@ use crate::schema::{
     SourceStatus,
 };
 
-/// Timeout for listing the containers of the engine.
+/// Timeout for listing the Docker daemon's containers.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
-/// Documents of one agent. They are read one after the other, so they may differ by a moment.
+/// The API responses of one agent. They are fetched one after another, so they may be slightly
+/// inconsistent.
 #[derive(Debug, Default)]
 pub struct World {
     pub overview: Overview,
@@ -34,7 +35,7 @@ pub struct World {
     pub routes: Routes,
     pub local: Local,
     pub proxy: Proxy,
-    /// Evidence of the failed checks of [`World::selected_elsewhere`].
+    /// Descriptions of the failed health checks of [`World::selected_elsewhere`].
     pub failures: Failures,
     /// Containers of this host; needed only if the subject [`World::is_missing`].
     pub containers: Vec<ContainerDiagnosis>,
@@ -44,7 +45,7 @@ pub struct World {
     pub is_tls: bool,
 }
 
-/// The container engine of a host.
+/// Settings for querying a host's container engine.
 #[derive(Debug, Clone)]
 pub struct Engine {
     pub endpoint: EngineEndpoint,
@@ -53,7 +54,8 @@ pub struct Engine {
 }
 
 impl Engine {
-    /// Lists all containers; none if the engine does not answer, which is a problem of its source.
+    /// Lists all containers. Returns none if the engine does not respond; the discovery source
+    /// reports that problem.
     pub async fn containers(&self) -> Vec<ContainerDiagnosis> {
         let listing =
             diagnose_containers(&self.endpoint, &self.naming, &self.resolver, ENGINE_TIMEOUT);
@@ -65,7 +67,7 @@ impl World {
     /// Returns the instances that a subject selects. Names take precedence over ports, and ports over prefixes of IDs.
     pub(super) fn select(&self, subject: &str) -> Vec<&Instance> {
         let is_id = self.instances.iter().any(|instance| instance.id == subject);
-        // Instances of dead hosts are tombstones, but unlike removed ones they are part of the answer.
+        // Instances on dead hosts are tombstones too, but unlike removed ones they are selected.
         let mut named = Vec::from_iter(self.instances.iter());
         named.retain(|instance| instance.name == subject && !instance.is_removed());
         if named.is_empty() {
@@ -83,7 +85,8 @@ impl World {
         named
     }
 
-    /// Returns the full names of the services that have this name in their projects. Removed ones count only without others.
+    /// Returns the qualified names of the services with this Compose service name. Removed services
+    /// are returned only if there are no others.
     pub(super) fn in_projects(&self, short_name: &str) -> Vec<&str> {
         let mut instances = Vec::from_iter(&self.instances);
         instances.retain(|instance| instance.short_name() == Some(short_name));
@@ -95,7 +98,7 @@ impl World {
         ))
     }
 
-    /// Returns the selected instances that other hosts check.
+    /// Returns the selected instances whose health checks run on other hosts.
     pub fn selected_elsewhere(&self, subject: &str) -> Vec<&Instance> {
         let mut selected = self.select(subject);
         selected.retain(|instance| !self.is_own(instance));
@@ -166,7 +169,7 @@ impl World {
         let host = self
             .host(&instance.hostname)
             .filter(|_| self.overview.guest.is_none());
-        // The other host is most likely closed, too.
+        // If this API is closed to public addresses, the other host's most likely is too.
         let is_open = |ip: &IpAddr| !(self.overview.closed_to_public && is_public(*ip));
         let Some(ip) = host.and_then(Host::ip).filter(is_open) else {
             let place = format!("on {}", instance.hostname);
@@ -178,7 +181,7 @@ impl World {
         problem.run(format!("{command} --addr {address}"))
     }
 
-    /// Returns the problems of the register about a subject of a part, as steps.
+    /// Returns the registered problems with the given part and subject, as explanation steps.
     pub(super) fn problems(
         &self,
         (part, subject): (&str, &str),
@@ -194,7 +197,8 @@ impl World {
             .collect()
     }
 
-    /// Returns a fault in the words of the register, or as `plain` if it is not there. `plain` sets step and result.
+    /// Returns the registered problems for `part` and `subject`, or the fallback `plain` if there
+    /// are none. Either way, `plain` sets the step name and result.
     pub(super) fn fault(&self, part: &str, subject: &str, plain: Problem) -> Vec<Finding> {
         let plain = Finding::from(plain);
         let problems = self.problems((part, subject), &plain.step, plain.state);
@@ -215,7 +219,7 @@ impl World {
         self.fault(part, "", plain.run(DOCTOR))
     }
 
-    /// Reports the hosts among these to which the agent's host cannot connect.
+    /// Reports the peers that match `is_concerned` and to which the agent's host cannot connect.
     pub(super) fn broken_paths(
         &self,
         state: Mark,
@@ -233,7 +237,8 @@ impl World {
         steps.map(|step| Finding { state, ..step }).collect()
     }
 
-    /// Reports the containers, pods and files of this host whose problems or remarks mention one of these names.
+    /// Reports the containers, pods and files of this host whose problems or discovery diagnostics
+    /// mention one of `names`.
     pub(super) fn remarks(&self, names: &[&str]) -> Vec<Finding> {
         let is_named = |text: &str| names.iter().any(|name| mentions(text, name));
         let problems = self.local.problems.iter().filter(|problem| {
@@ -261,7 +266,7 @@ impl World {
     }
 }
 
-/// Returns whether a text contains the name, not as a part of a longer one.
+/// Returns whether `text` contains `word` as a whole name, not as part of a longer one.
 fn mentions(text: &str, word: &str) -> bool {
     let is_part = |char: char| char.is_alphanumeric() || matches!(char, '-' | '_' | '.');
     !word.is_empty()

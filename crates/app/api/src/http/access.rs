@@ -1,18 +1,20 @@
-//! Access control for the HTTP API. Pure: takes a request's head and the two addresses of its connection, and returns a
-//! refusal.
+//! Access control for the HTTP API. No I/O: takes a request's head and the two addresses of its
+//! connection, and decides whether to reject it.
 //!
-//! Requests that change state are accepted from programs on this host and from clients with a token. Read requests need
-//! a token if the operator requires one, or if the host is closed to public addresses and the client may have one. The
-//! files of the page need none, as the page asks for it. A page of another origin cannot change state. No page can reach
-//! this host under a name of its own (DNS rebinding): a browser that resolves `evil.example` to 127.0.0.1 sends that name
-//! in `Host`.
+//! Requests that change state are accepted from clients on this host and from clients with a token.
+//! Read requests need a token if the operator requires one, or if the host is closed to public
+//! addresses and the client's address may be public. The web UI's static files need none, as the UI
+//! prompts for the token. A web page of another origin cannot change state. No web page can reach
+//! this host under its own domain (DNS rebinding): a browser that resolves `evil.example` to
+//! 127.0.0.1 sends that name in `Host`.
 //!
-//! A client is local if both ends of its connection are addresses of this host, unless it comes through a data plane:
-//! those connect to the [entrance](net::api_entrance). A token is accepted under any name of the host, as no page can
-//! have a token.
+//! A client is local if both ends of its connection are addresses of this host, unless it comes
+//! through a data plane: those connect to a [separate loopback address](net::api_entrance). A token
+//! is accepted with any `Host`, as a foreign web page cannot have a token.
 //!
-//! The clients of a reverse proxy on this host count as local, since released scripts may drain through one. If a header shows
-//! such a proxy, they cannot change a home or take a lock without a token.
+//! The clients of a reverse proxy on this host count as local, since existing scripts may drain
+//! through one. If a header reveals such a proxy, they cannot change a home or take a lock without
+//! a token.
 
 use std::{
     net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr},
@@ -35,7 +37,7 @@ use sys::log::log_limiter::LogLimiter;
 
 /// Interval between log lines about wrong tokens from one address.
 const WARN_INTERVAL: Duration = Duration::from_secs(60);
-/// Time for which a forwarded request that counted as local is a problem.
+/// How long the warning stays after a forwarded request was treated as local.
 const FORWARDED_SHOWN: Duration = Duration::from_secs(3600);
 /// Longest part of a foreign `Host` that an error message repeats.
 const HOST_CHARS_MAX: usize = 64;
@@ -50,8 +52,8 @@ pub(super) struct ClientAddresses {
 }
 
 impl ClientAddresses {
-    /// Returns `true` if the client is on this host and no data plane. No other client can have the same address at
-    /// both ends.
+    /// Returns `true` if the client is on this host and is not a data plane. A remote client cannot
+    /// have the same address at both ends.
     fn is_local(self) -> bool {
         let peer = self.peer.ip().to_canonical();
         let local = self.local.ip().to_canonical();
@@ -65,8 +67,9 @@ pub(super) fn remote_client(head: &Parts) -> Option<IpAddr> {
     (!client.is_local()).then(|| client.peer.ip().to_canonical())
 }
 
-/// Returns `true` unless the client is known to be on this host or in a local network. A data plane does not pass on the
-/// address of its client. Members of the cluster are no exception, as agents do not use each other's API.
+/// Returns `true` unless the client is known to be on this host or in a local network. A data plane
+/// hides the address of its client. Cluster members get no exemption, as agents do not use each
+/// other's API.
 fn may_be_public(client: Option<ClientAddresses>) -> bool {
     client.is_none_or(|client| {
         is_entrance(client.local.ip()) || (is_public(client.peer.ip()) && !client.is_local())
@@ -81,7 +84,8 @@ pub struct Access {
     closed_to_public: bool,
     names: Vec<String>,
     warnings: Mutex<LogLimiter>,
-    /// The last forwarded request that counted as local. The problem ends with its reporter.
+    /// When a forwarded request was last treated as local, and the reporter of that warning.
+    /// Dropping the reporter clears the warning.
     forwarded: Mutex<Option<(Instant, Reporter)>>,
 }
 
@@ -90,11 +94,11 @@ pub struct Access {
 enum Permission {
     /// Liveness and readiness.
     Probe,
-    /// Read access to the documents of Go Sidecar.
+    /// Read access to the endpoints inherited from Go Sidecar.
     Read,
-    /// The files of the web page, which contain no data.
+    /// The static files of the web UI, which contain no data.
     PageFile,
-    /// Read access to the documents that the web page uses.
+    /// Read access to `/api/v2`, which the web UI uses.
     Page,
     /// Changing state, or making the agent work for a while.
     Change,
@@ -104,7 +108,7 @@ impl Permission {
     fn of(method: &Method, path: &str) -> Self {
         let is_read = *method == Method::GET || *method == Method::HEAD;
         match path {
-            // The answer contains only the CORS permissions.
+            // The response contains only the CORS permissions.
             _ if *method == Method::OPTIONS => Self::Probe,
             _ if !is_read || path.starts_with("/debug/") => Self::Change,
             "/" | "/health" | "/ready" => Self::Probe,
@@ -115,14 +119,14 @@ impl Permission {
     }
 }
 
-/// Reason for a refusal.
+/// Reason why a request is rejected.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum AccessError {
     /// A page of another origin tries to change state.
     Origin,
     /// `Host` is not a name of this host.
     Misdirected(String),
-    /// Only programs on this host may do this, as no tokens are configured.
+    /// Only clients on this host may make the request, as no tokens are configured.
     NotLocal,
     /// The client may have a public address, and no tokens are configured.
     Closed,
@@ -130,7 +134,7 @@ pub(super) enum AccessError {
     PublicWithoutToken,
     /// The request has no token.
     NoToken,
-    /// A reverse proxy has passed on a request about a home or lock, without a token.
+    /// A reverse proxy has forwarded a request for a home or lock, without a token.
     Forwarded,
     /// The token is invalid.
     WrongToken,
@@ -168,8 +172,8 @@ impl Access {
         self.token_reads || self.closed_to_public
     }
 
-    /// Returns the refusal of a request, or `None` if it is permitted. The client's addresses are in the request's
-    /// extensions; a request without them is treated as remote.
+    /// Returns the error response for a request, or `None` if it is permitted. The client's
+    /// addresses are in the request's extensions; a request without them is treated as remote.
     pub(super) fn reject(&self, head: &Parts) -> Option<Response> {
         let client = head.extensions.get::<ClientAddresses>().copied();
         self.note_forwarding(client, &head.headers, Instant::now());
@@ -180,7 +184,7 @@ impl Access {
         let message = self.explain(&refused, client);
         Some(match refused {
             AccessError::Misdirected(_) => error(StatusCode::MISDIRECTED_REQUEST, &message),
-            // The header tells the page that a token would help (RFC 6750, section 3).
+            // The header tells the web UI that a token would help (RFC 6750, section 3).
             AccessError::PublicWithoutToken
             | AccessError::Forwarded
             | AccessError::NoToken
@@ -194,7 +198,8 @@ impl Access {
         })
     }
 
-    /// Each reader of the problems makes a request, so an old problem needs no timer to end.
+    /// Raises a warning if a forwarded request counts as local. The warning expires without a
+    /// timer, because anyone who reads it makes a request and so runs this check.
     fn note_forwarding(&self, client: Option<ClientAddresses>, headers: &HeaderMap, now: Instant) {
         let mut forwarded = sys::lock(&self.forwarded);
         forwarded.take_if(|(last, _)| *last + FORWARDED_SHOWN < now);
@@ -209,14 +214,14 @@ impl Access {
         }
     }
 
-    /// Returns the reader of the answer to a permitted request.
+    /// Determines whether the client of a permitted request may see unredacted responses.
     pub(super) fn audience(&self, head: &Parts) -> Audience {
         let client = head.extensions.get::<ClientAddresses>().copied();
         let token = bearer(&head.headers);
         if client.is_some_and(ClientAddresses::is_local) || self.accepts(token) {
             return Audience::Operator;
         }
-        // The answer shows whether a guess was right, so guesses belong in the log.
+        // The response reveals whether a guessed token was right, so log wrong ones.
         if token.is_some() && self.tokens_rx.is_some() {
             self.log_wrong_token(client);
         }
@@ -242,8 +247,8 @@ impl Access {
         (self.token_reads && is_remote) || (self.closed_to_public && may_be_public(client))
     }
 
-    /// Returns what the client of a request needs to change state. A token in the request is ignored: the answer must
-    /// not confirm a guess.
+    /// Returns what the client of a request needs to change state. A token in the request is
+    /// ignored: the response must not confirm a guess.
     pub(super) fn for_commands(&self, head: &Parts) -> CommandAccess {
         self.without_token(head.extensions.get::<ClientAddresses>().copied())
     }
@@ -269,7 +274,8 @@ impl Access {
         }
         let token = bearer(&head.headers);
         let has_good_token = self.accepts(token);
-        // No page can have a token, so a valid one makes the check of `Host` unnecessary.
+        // A foreign web page cannot have a token, so a valid one makes the `Host` check
+        // unnecessary.
         if permission != Permission::Read && !has_good_token {
             self.check_host_header(&head.headers)?;
         }
@@ -424,8 +430,8 @@ fn parse_host(text: &str) -> Option<HostHeader<'_>> {
     is_port.then_some(host)
 }
 
-/// Returns `true` if a browser sends this request for a page of another origin. Programs send no `Origin`; their
-/// permissions do not depend on it.
+/// Returns `true` if a browser sends this request for a page of another origin. Other clients send
+/// no `Origin`, and their permissions do not depend on it.
 fn is_cross_origin(headers: &HeaderMap) -> bool {
     let Some(origin) = headers.get(header::ORIGIN) else {
         return false;

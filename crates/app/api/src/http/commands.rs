@@ -1,10 +1,11 @@
 //! Commands to drain and undrain an instance of this host.
 //!
-//! The old paths answer as Go Sidecar does. The paths under `/api/v2` return more, and can wait until the cluster has
-//! applied the command.
+//! The legacy paths respond as Go Sidecar does. The paths under `/api/v2` return more, and can wait
+//! until the cluster has applied the command.
 //!
-//! A job of `docker compose run` is no instance, but has the labels by which deploy scripts find the containers to drain. It gets
-//! no traffic, so a command for it succeeds.
+//! A one-off container of `docker compose run` is not an instance, but has the labels by which
+//! deploy scripts find the containers to drain. It gets no traffic, so a command for it simply
+//! succeeds.
 
 use std::{ops::RangeInclusive, time::Duration};
 
@@ -33,16 +34,16 @@ use sys::text::values::parse_duration;
 
 /// Timeout for the agent to accept a command.
 pub(super) const COMMAND_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest wait for a drain to be written to disk before the answer is sent anyway.
+/// Longest wait for a drain to be written to disk before the response is sent anyway.
 const PERSIST_TIMEOUT: Duration = Duration::from_secs(2);
 /// Shortest and longest timeout of a drain.
 const DRAIN_TIMEOUT_MIN: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(8760 * 3600);
-/// Longest wait for the cluster.
+/// Longest wait for the cluster to confirm a command.
 const WAIT_MAX: Duration = Duration::from_secs(300);
-/// Extra time for the answer, beyond the wait that the client requested.
+/// Extra time for the confirmation result, beyond the wait that the client requested.
 const WAIT_SLACK: Duration = Duration::from_secs(5);
-/// Most hosts named in a refusal.
+/// Maximum number of hosts named in an error message.
 const HOSTS_NAMED_MAX: usize = 3;
 
 /// API version of a command.
@@ -62,7 +63,7 @@ pub(super) struct DrainCommand {
     pub(super) api_version: ApiVersion,
 }
 
-/// Executes a permitted command and returns the answer.
+/// Executes an authorised drain or undrain command and returns the response.
 pub(super) async fn handle_drain(
     handler: &RequestHandler,
     member: &MemberCommands,
@@ -190,7 +191,8 @@ fn document(
     })
 }
 
-/// No host routes to a job, so none has to confirm the command.
+/// Builds the response for a one-off container. No host routes to it, so none has to confirm the
+/// command.
 fn one_off_document(id: String, name: String, hostname: String, waits: bool) -> schema::Commanded {
     schema::Commanded {
         id,
@@ -234,8 +236,8 @@ fn parameters(undrain: bool) -> &'static [&'static str] {
     }
 }
 
-/// Returns the durations of a command. Empty and repeated ones are rejected, like unknown parameters: with a mistyped
-/// `timeout`, a drain would never end.
+/// Parses the `timeout` and `wait` parameters. Empty and repeated values are rejected, like unknown
+/// parameters: with a mistyped `timeout`, a drain would never end.
 pub(super) fn timeout_and_wait(query: &Query) -> Outcome<(Option<Duration>, Option<Duration>)> {
     let duration = |name, range: RangeInclusive<Duration>, expected| match *query.all(name) {
         [] => Ok(None),

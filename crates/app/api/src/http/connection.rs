@@ -1,4 +1,4 @@
-//! Limits and timeouts of one connection. Independent of the requests and their answers.
+//! Limits and timeouts of one connection, independent of the requests that it carries.
 
 use std::{
     convert::Infallible,
@@ -29,16 +29,17 @@ use super::{
 
 /// Timeout for a request head, and for an idle connection between requests.
 const HEAD_TIMEOUT: Duration = Duration::from_secs(10);
-/// Longest request head, and most bytes of a response that are buffered for one client beyond the current document.
+/// Maximum size of a request head, and of the response data buffered for one client beyond the
+/// current body.
 const BUFFER_BYTES_MAX: usize = 16 * 1024;
-/// Most header lines of a request.
+/// Maximum number of headers in a request.
 const HEADERS_MAX: usize = 64;
 
 /// Timeout for a client that does not read its response.
 const WRITE_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// Serves the requests of one connection until either side closes it. `permit` is its connection permit. An endless
-/// response releases it, as that response holds a watcher permit instead.
+/// Serves the requests of one connection until either side closes it. `permit` is its connection
+/// permit. A streaming response releases it, as that response holds a watcher permit instead.
 pub(super) async fn serve(
     stream: Box<dyn Stream>,
     client: Option<ClientAddresses>,
@@ -60,7 +61,8 @@ pub(super) async fn serve(
             let response = if announced > BODY_BYTES_MAX {
                 RequestHandler::too_large(announced, BODY_BYTES_MAX)
             } else {
-                // hyper keeps the room for this future as long as the connection, and a stream lasts for days.
+                // Boxed, because hyper keeps the memory for this future as long as the connection,
+                // and a stream lasts for days.
                 Box::pin(handler.handle(&head)).await
             };
             if response.extensions().get::<StreamingResponse>().is_some() {

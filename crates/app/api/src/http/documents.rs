@@ -1,8 +1,10 @@
-//! Cache of the large documents. Each is encoded at most once per snapshot and shared by all clients.
+//! Cache of the large response bodies. Each is encoded at most once per snapshot and shared by all
+//! clients.
 //!
-//! Only one document of a kind is encoded at a time, outside the tasks that serve requests. Concurrent requests wait
-//! for it and receive a document of a snapshot no older than the request. During a burst of changes this limits the
-//! work to one processor per kind, and no client reads state older than its request.
+//! Only one body of each kind is encoded at a time, outside the tasks that serve requests.
+//! Concurrent requests wait for it and receive the body of a snapshot no older than the request.
+//! During a burst of changes this limits the work to one CPU per kind, and no client reads state
+//! older than its request.
 
 use std::{
     collections::HashMap,
@@ -23,14 +25,14 @@ use super::{
 use crate::local_state;
 use routes::{Routes, View};
 
-/// Documents about the whole catalog.
+/// The kinds of response body that cover the whole catalog.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum DocumentKind {
     /// Services by name, with the cluster members, indented.
     Services,
     /// The whole state.
     State,
-    /// The same for a client on this host: see [`local_state`].
+    /// The whole state as a client on this host sees it: see [`local_state`].
     LocalState,
     /// Services by name only.
     ByName,
@@ -50,10 +52,10 @@ impl DocumentKind {
     }
 }
 
-/// Number of kinds.
+/// Number of [`DocumentKind`] variants.
 const DOCUMENT_KINDS: usize = 6;
 
-/// Documents about one service.
+/// The kinds of response body that cover one service.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub(super) enum ServiceDocument {
     /// `/api/services/NAME.json`.
@@ -62,10 +64,10 @@ pub(super) enum ServiceDocument {
     Instances,
 }
 
-/// A snapshot and the documents encoded from it so far.
+/// A snapshot and the response bodies encoded from it so far.
 #[derive(Debug)]
 pub(super) struct CachedDocuments {
-    /// Source of the documents.
+    /// The snapshot from which the bodies are encoded.
     pub(super) snapshot: Arc<Snapshot>,
     routes: Arc<Routes>,
     host: Arc<LocalHost>,
@@ -88,7 +90,9 @@ impl CachedDocuments {
         }
     }
 
-    /// Grows with each view that changes a document. Routes can change without the catalog, and a new home changes them.
+    /// Returns a version that increases with each view that changes a response body. It includes
+    /// the route number, because routes can change without the catalog, as when a service gets a
+    /// new home.
     pub(super) fn version(&self) -> (u64, u64) {
         (self.snapshot.version, self.routes.number)
     }
@@ -118,7 +122,7 @@ impl CachedDocuments {
         by_name.get(name).map(Vec::as_slice)
     }
 
-    /// Returns a document about one service; `None` if it has no instances.
+    /// Returns the response body for one service; `None` if it has no instances.
     pub(super) fn of_service(&self, form: ServiceDocument, name: &str) -> Option<Bytes> {
         let services = self.service(name)?;
         // The cache holds at most one entry per service and form: names without instances have returned above.
@@ -141,13 +145,13 @@ impl CachedDocuments {
     }
 }
 
-/// Returns the documents of the newest snapshot.
+/// Caches the response bodies of the newest snapshot.
 #[derive(Debug)]
 pub(super) struct DocumentCache {
     pub(super) views_rx: watch::Receiver<Arc<View>>,
     /// Held only to read or replace the pointer, never while encoding or writing.
     latest: Mutex<Arc<CachedDocuments>>,
-    /// Locked while a document of the kind is encoded.
+    /// One lock per kind, held while a body of that kind is encoded.
     encode_locks: [tokio::sync::Mutex<()>; DOCUMENT_KINDS],
 }
 
@@ -161,7 +165,7 @@ impl DocumentCache {
         }
     }
 
-    /// Returns the documents of the newest snapshot, never of an older one than returned before.
+    /// Returns the cache entry of the newest snapshot, never an older one than was returned before.
     pub(super) fn latest(&self) -> Arc<CachedDocuments> {
         let newest = self.views_rx.borrow().clone();
         let mut latest = sys::lock(&self.latest);
@@ -171,7 +175,7 @@ impl DocumentCache {
         latest.clone()
     }
 
-    /// Returns a document of the newest snapshot, with the documents it belongs to.
+    /// Returns a response body of the newest snapshot, with the cache entry that it belongs to.
     pub(super) async fn get(
         &self,
         kind: DocumentKind,

@@ -1,4 +1,4 @@
-//! Text files in the program, which `build.rs` has compressed.
+//! Text files embedded in the binary, compressed by `build.rs`.
 
 use std::{io, sync::OnceLock};
 

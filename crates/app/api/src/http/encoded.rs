@@ -1,4 +1,4 @@
-//! The plain and the compressed form of a cached document.
+//! The plain and gzipped encodings of a cached response body.
 
 use std::sync::OnceLock;
 
@@ -6,28 +6,31 @@ use bytes::Bytes;
 
 use crate::gzip;
 
-/// Smallest document that is compressed: below this size, the head and a single packet are most of the cost.
+/// Smallest body that is compressed: below this size, the headers and a single packet are most of
+/// the cost.
 pub(super) const GZIP_FROM_BYTES: usize = 4 * 1024;
 
-/// The plain and the compressed form of a document, each made on first request.
+/// The plain and gzipped encodings of a response body, each created on first request.
 #[derive(Debug, Default)]
 pub(super) struct Encoded([OnceLock<Bytes>; 2]);
 
-/// One form of a document.
+/// A response body, either plain or gzipped.
 pub(super) struct Content {
     pub(super) bytes: Bytes,
     pub(super) is_gzipped: bool,
 }
 
 impl Encoded {
-    /// Returns the form for a client if it is made already. Only large documents are compressed.
+    /// Returns the encoding that suits a client, if it is cached already. Only large bodies are
+    /// compressed.
     pub(super) fn ready(&self, accepts_gzip: bool) -> Option<Content> {
         let is_gzipped = self.0[0].get()?.len() >= GZIP_FROM_BYTES && accepts_gzip;
         let bytes = self.0[usize::from(is_gzipped)].get()?.clone();
         Some(Content { bytes, is_gzipped })
     }
 
-    /// Returns the form for a client. Blocks for some milliseconds if it is not made yet.
+    /// Returns the encoding that suits a client. Blocks for some milliseconds if it is not cached
+    /// yet.
     pub(super) fn make(&self, accepts_gzip: bool, encode: impl FnOnce() -> String) -> Content {
         let plain = self.0[0].get_or_init(|| encode().into());
         self.ready(accepts_gzip).unwrap_or_else(|| Content {

@@ -1,5 +1,5 @@
-//! Envoy's v1 REST API, for clients that still poll it. Generated from the same routes as all other documents, ordered
-//! by name.
+//! Envoy's v1 REST API, for clients that still poll it. Generated from the same routes as all other
+//! responses, ordered by name.
 
 use std::{net::IpAddr, sync::Arc};
 
@@ -10,14 +10,14 @@ use serde_json::{Value, json};
 
 use routes::{Route, Routes};
 
-/// Settings of these documents. Go Sidecar takes them from the settings of HAProxy.
+/// Settings of the Envoy v1 API. Go Sidecar takes them from its HAProxy settings.
 #[derive(Debug, Clone, Copy)]
 pub struct EnvoyV1 {
     /// Address of the listeners.
     pub bind: IpAddr,
     /// Name instances by host name instead of IP address.
     pub use_hostnames: bool,
-    /// Address for instances that are this API.
+    /// The address to use instead for instances that point at the agent's own API.
     pub entrance: ApiEntrance,
 }
 
@@ -156,7 +156,7 @@ mod tests {
         entries
             .map(|entry| {
                 let mut entry = entry.clone();
-                // It belongs to a moment for which no state is recorded.
+                // No state was recorded for the moment of this timestamp, so it cannot be compared.
                 if let Some(entry) = entry.as_object_mut() {
                     entry.remove("last_check_in");
                 }

@@ -9,7 +9,8 @@ use super::{
 };
 use crate::schema::{ForgottenHost, encode};
 
-/// Makes all agents treat a dead host like one that has left. A repetition succeeds, and reaches agents that were away.
+/// Makes all agents treat a dead host like one that has left. Repeating the request succeeds, and
+/// reaches agents that were unreachable before.
 pub(super) async fn handle(
     api: &Api,
     member: &MemberCommands,

@@ -28,7 +28,7 @@ const V2: &str = "/api/v2/";
 const PROMETHEUS: &str = "text/plain; version=0.0.4; charset=utf-8";
 
 impl RequestHandler {
-    /// Answers one request from its head.
+    /// Routes and handles one request.
     pub(super) async fn handle(&self, head: &Parts) -> Response {
         let path = head.uri.path();
         match resolve(&head.method, path) {
@@ -133,8 +133,8 @@ impl RequestHandler {
         }
     }
 
-    /// Returns a document about the whole catalog. It is compressed only on request: other clients get the recorded
-    /// headers.
+    /// Returns a response about the whole catalog. It is compressed only on request, so other
+    /// clients get the same headers as from Go Sidecar.
     async fn catalog_document(&self, kind: DocumentKind, head: &Parts) -> Response {
         let accepts_gzip = response::accepts_gzip(head);
         let (_, content) = self.document_cache.get(kind, accepts_gzip).await;

@@ -1,4 +1,5 @@
-//! Commands by which `sidecar deploy` keeps calls from this host's new instances of a service.
+//! Commands with which `sidecar deploy` holds traffic back from this host's new instances of a
+//! service.
 
 use api_types::selection::{FULL_ID_CHARS, short_id};
 use axum::http::{StatusCode, request::Parts};
@@ -17,7 +18,7 @@ use super::{
 };
 use crate::schema::{Hold, encode};
 
-/// A repetition renews the hold. The limit of a request's head bounds the exceptions.
+/// Takes or renews a hold. The size limit of the request head bounds the `except` list.
 pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
     let query = Query::of(head, &["except"])?;
     let lists = query.all("except");

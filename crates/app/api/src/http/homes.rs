@@ -1,4 +1,4 @@
-//! The homes of services with data, and the commands that name or forget one.
+//! Endpoints that list, set and forget the homes of stateful services.
 
 use std::sync::Arc;
 
@@ -21,7 +21,8 @@ fn keeper(api: &Api) -> Option<&HomeKeeper> {
     api.commands().ok()?.homes.as_ref()
 }
 
-/// The table of the keeper has a decision as soon as its command returns, unlike a view.
+/// Returns the table of homes. Prefers the keeper's table, which, unlike a view, includes a
+/// decision as soon as its command returns.
 fn table(api: &Api) -> Arc<catalog::Homes> {
     keeper(api).map_or_else(
         || api.views_rx.borrow().host.homes.clone(),
@@ -29,7 +30,7 @@ fn table(api: &Api) -> Arc<catalog::Homes> {
     )
 }
 
-/// Returns the decisions from the time `since`, for one service or all.
+/// Returns the home decisions made since `since` as history events, for one service or all.
 pub(super) fn events(api: &Api, wanted: Option<&str>, since: Timestamp) -> Vec<ClusterEvent> {
     let mut events = Vec::new();
     let homes = table(api).filtered(|service| wanted.is_none_or(|wanted| wanted == service));
@@ -84,7 +85,8 @@ pub(super) fn document(api: &Api) -> Homes {
     }
 }
 
-/// The same as an answer, if desired after a question to each home.
+/// Responds with the list of homes. With `probe`, first queries each home host to find those that
+/// do not respond.
 pub(super) async fn list(api: &Api, head: &Parts) -> Outcome {
     let probes = Query::of(head, &["probe"])?.flag("probe")?;
     let silent = match keeper(api) {
@@ -98,7 +100,8 @@ pub(super) async fn list(api: &Api, head: &Parts) -> Outcome {
     Ok(no_cache(json(encode(&homes))))
 }
 
-/// Makes a host the home of a service. A repetition succeeds, and reaches agents that were away.
+/// Makes a host the home of a service. Repeating the request succeeds, and reaches agents that were
+/// unreachable before.
 pub(super) async fn choose(
     api: &Api,
     member: &MemberCommands,
@@ -122,7 +125,7 @@ pub(super) async fn choose(
         return reject(StatusCode::NOT_FOUND, message);
     }
     let host = query.get("host").unwrap_or_default();
-    // A wrong move can be undone while the former home is away.
+    // A mistaken move can be undone even while the former home is not a member.
     let was_home = known.is_some_and(|home| {
         home.host == host || home.former_hosts.iter().any(|former| former == host)
     });
@@ -130,7 +133,7 @@ pub(super) async fn choose(
         let members = some_of(snapshot.members.keys());
         return Err(invalid("host", host, &format!("a member: {members}")));
     }
-    // `sidecar compose` has looked at the data itself.
+    // For a move or restore, `sidecar compose` has inspected the data itself.
     let is_vouched_for = query.flag("force")? || reason != HomeReason::Command;
     if !is_vouched_for && !was_home && !has_had(api, &snapshot, &service, host).await {
         let message = format!(
@@ -142,7 +145,7 @@ pub(super) async fn choose(
     decide(member, service, Some(host), reason, head).await
 }
 
-/// Whether a record or an engine shows that a service has run on a host.
+/// Whether the catalog or the host's Docker daemon shows that a service has run on that host.
 async fn has_had(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -> bool {
     if snapshot
         .services()
@@ -159,7 +162,7 @@ async fn has_had(api: &Api, snapshot: &Snapshot, service: &str, host: &str) -> b
     services.any(|other| other.service == name)
 }
 
-/// Forgets the home of a service that was removed, so that its next start is a first one.
+/// Forgets the home of a removed service, so that its next start counts as its first.
 pub(super) async fn forget(
     api: &Api,
     member: &MemberCommands,
@@ -185,7 +188,7 @@ pub(super) async fn forget(
     decide(member, service, None, HomeReason::Command, head).await
 }
 
-/// The running instances of a service that have data.
+/// Returns the running instances of a stateful service.
 fn copies<'a>(snapshot: &'a Snapshot, service: &'a str) -> impl Iterator<Item = &'a Service> {
     let records = snapshot.services().map(AsRef::as_ref);
     records.filter(move |record: &&Service| {

@@ -28,13 +28,13 @@ use super::{
 };
 use crate::schema::{Applied, HostCommanded, HostInstance, encode};
 
-/// Longest wait without a parameter.
+/// Default of the `wait` parameter.
 const WAIT: Duration = Duration::from_secs(30);
-/// Time for the confirmations, even if an earlier step has used up the wait.
+/// Minimum time for the confirmations, even if an earlier step has used up the wait.
 const CONFIRMATION_TIME_MIN: Duration = Duration::from_secs(1);
 /// Maximum number of instances in one request for confirmations.
 const INQUIRY_INSTANCES_MAX: usize = 256;
-/// Maximum number of services in a refusal, and of clients of one instance.
+/// Maximum number of services named in a rejection, and of clients named for one instance.
 const SERVICES_NAMED_MAX: usize = 16;
 const CLIENTS_NAMED_MAX: usize = 4;
 
@@ -51,7 +51,7 @@ pub(super) async fn drain(api: &Api, member: &MemberCommands, head: &Parts) -> O
     let kept = order(member, DrainOrder::Drain { timeout }).await?;
     let instances = own_instances(&current(api));
     let applied = confirm(api, &instances, false, until).await?;
-    // The other instances may be on a host that was drained at the same time.
+    // Check again: the substitute instances may be on a host that was drained at the same time.
     if let Err(refusal) = refuse_outage(&protected, &current(api)) {
         order(member, DrainOrder::Undrain).await?;
         return Err(refusal);
@@ -85,7 +85,8 @@ pub(super) async fn undrain(api: &Api, member: &MemberCommands, head: &Parts) ->
     .await
 }
 
-/// Waits until the stopping instances of this host have lost their callers to other hosts, or until the time is over.
+/// Waits, for at most `within`, until the clients of this host's stopping instances have moved to
+/// other hosts.
 pub async fn await_withdrawal(api: &Api, within: Duration) {
     let until = Instant::now() + within;
     let mut views_rx = api.views_rx.clone();
@@ -110,7 +111,7 @@ fn current(api: &Api) -> Arc<View> {
     api.views_rx.borrow().clone()
 }
 
-/// Returns the first view that has the instances of this host and of the others.
+/// Waits for the first view that includes the instances of both this host and the others.
 async fn await_start(api: &Api, until: Instant) -> Outcome<Arc<View>> {
     let mut views_rx = api.views_rx.clone();
     match timeout_at(until, views_rx.wait_for(|view| view.is_routing)).await {
@@ -122,7 +123,7 @@ async fn await_start(api: &Api, until: Instant) -> Outcome<Arc<View>> {
     }
 }
 
-/// Returns the existing instances of this host to which proxies lead.
+/// Returns this host's existing instances that have a proxied port.
 fn own_instances(view: &View) -> Vec<Arc<Service>> {
     let host = view.catalog.hosts.get(&*view.catalog.hostname);
     let records = host.into_iter().flat_map(|host| host.services());
@@ -185,7 +186,8 @@ fn refuse_outage(instances: &[Arc<Service>], view: &View) -> Outcome<()> {
     reject(StatusCode::CONFLICT, message)
 }
 
-/// Passes an order to the writer. The current view shows its effect afterwards.
+/// Sends a drain or undrain order to the catalog writer. On return, the current view shows its
+/// effect.
 async fn order(member: &MemberCommands, order: DrainOrder) -> Outcome<Kept> {
     let (reply_tx, reply_rx) = oneshot::channel();
     let exchange = async {
@@ -206,7 +208,7 @@ pub(super) fn stopping<T>() -> Outcome<T> {
     )
 }
 
-/// Asks all hosts whether they route to all of these instances, or to none.
+/// Asks all hosts to confirm that they route to all of these instances (`is_routed`) or to none.
 async fn confirm(
     api: &Api,
     instances: &[Arc<Service>],
@@ -247,7 +249,7 @@ async fn respond(
     connections: Vec<Connections>,
     applied: Applied,
 ) -> Outcome {
-    // Without a revision, nothing has changed since the start.
+    // Revision 0 means that nothing has changed since startup, so there is nothing to save.
     let saved = kept.revision == 0 || await_saved(member, kept.revision).await;
     let view = current(api);
     let mut down = without_substitute(instances, &view);

@@ -1,4 +1,4 @@
-//! The documents about container engines. Those of a guest are empty.
+//! Responses about the hosts' container engines. On a guest they are empty.
 
 use cluster_state::inventories::InventoryReader;
 

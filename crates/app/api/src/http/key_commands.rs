@@ -1,5 +1,6 @@
-//! Commands that change the gossip keys of the cluster, or the hosts that may have them. Neither requests nor answers contain a
-//! secret. A client proves that it may write to the state directory: other programs of the host must not give these commands.
+//! Commands that change the cluster's gossip keys, or the hosts that may have them. Neither
+//! requests nor responses contain a secret. A client must prove that it can write to the state
+//! directory, so that other processes on the host cannot issue these commands.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -24,10 +25,10 @@ use super::{
 };
 use crate::schema::{ChangeReport, Expelled, HostProblem, Joined, encode};
 
-/// A command to take a join line, for the agent.
+/// A request that the agent join a cluster with a join line.
 #[derive(Debug)]
 pub struct JoinRequest {
-    /// The command.
+    /// The join line and its options.
     pub order: JoinOrder,
     /// Receives the outcome, or the reason why nothing has changed.
     pub reply_tx: oneshot::Sender<Result<Joined, Problem>>,
@@ -41,7 +42,7 @@ fn keys(member: &MemberCommands) -> Outcome<&Arc<KeyStore>> {
     Ok(keys)
 }
 
-/// Spends the proof of a request, and returns its content.
+/// Verifies and consumes the request's single-use proof, and returns the proof's content.
 async fn authorise(member: &MemberCommands, query: &Query) -> Outcome<Zeroizing<Vec<u8>>> {
     let directory = member.state_directory.clone();
     let text = query.get("proof").unwrap_or_default().to_owned();
@@ -54,7 +55,7 @@ async fn authorise(member: &MemberCommands, query: &Query) -> Outcome<Zeroizing<
     Ok(content)
 }
 
-/// Carries out a change of the keys, and returns the hosts that do not follow it.
+/// Changes the gossip keys, and responds with the hosts that did not apply the change.
 pub(super) async fn handle(member: &MemberCommands, wanted: KeyChange, head: &Parts) -> Outcome {
     let query = Query::of(head, &["proof", "without"])?;
     let keys = keys(member)?;
@@ -67,7 +68,7 @@ pub(super) async fn handle(member: &MemberCommands, wanted: KeyChange, head: &Pa
     })))
 }
 
-/// Returns the order in the proof of a request.
+/// Authorises a request and parses the command from the content of its proof.
 async fn order<T: DeserializeOwned>(member: &MemberCommands, query: &Query) -> Outcome<T> {
     let Ok(order) = serde_json::from_slice(&authorise(member, query).await?) else {
         let message = "the agent cannot read the request; run the command with the \
@@ -86,7 +87,7 @@ pub(super) async fn join(member: &MemberCommands, head: &Parts) -> Outcome {
     }
     let order = order(member, &query).await?;
     let (reply_tx, reply_rx) = oneshot::channel();
-    // If this fails, there is no reply.
+    // If sending fails, the dropped `reply_tx` causes an error below.
     let _ = member.join_tx.try_send(JoinRequest { order, reply_tx });
     match reply_rx.await {
         Ok(Ok(joined)) => Ok(json(encode(&joined))),
@@ -108,7 +109,7 @@ pub(super) async fn invite(member: &MemberCommands, head: &Parts) -> Outcome {
     Ok(json(encode(&v2::admissions::invitation(&invitation))))
 }
 
-/// The same for a guest.
+/// Adds the guest invitation that the content of the proof describes.
 pub(super) async fn invite_guest(member: &MemberCommands, head: &Parts) -> Outcome {
     let query = Query::of(head, &["proof"])?;
     let keys = keys(member)?;
@@ -129,7 +130,8 @@ pub(super) async fn expel(
     let query = Query::of(head, &["proof"])?;
     let keys = keys(member)?.clone();
     authorise(member, &query).await?;
-    // In a task of its own, since a client that leaves would end the change half way.
+    // Run in a separate task, since a disconnecting client would otherwise cancel the change
+    // halfway.
     let expelling = sys::task::spawn(async move { commands::expel(&keys, &subject).await });
     let report = match expelling.await {
         Ok(Ok(report)) => report,
@@ -139,7 +141,8 @@ pub(super) async fn expel(
         Ok(Err(error)) => return reject(StatusCode::CONFLICT, error),
         Err(error) => return reject(StatusCode::SERVICE_UNAVAILABLE, error),
     };
-    // A host that was dead already is not missed any more.
+    // If the expelled host was already dead, forget it, so that it is no longer reported as
+    // missing.
     let snapshot = api.views_rx.borrow().catalog.clone();
     let dead = snapshot
         .departed

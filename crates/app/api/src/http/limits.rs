@@ -20,8 +20,9 @@ impl Limits {
         Self::of_descriptors(descriptors::limit())
     }
 
-    /// Reserves at most a quarter of the file descriptors for watchers and an eighth for other connections. The rest is
-    /// for gossip, health checks, DNS and, if it runs in this process, the proxy.
+    /// Reserves at most a quarter of the file descriptors for watchers and an eighth for other
+    /// connections. The rest is for gossip, health checks, DNS and, if it runs in this process, the
+    /// proxy.
     fn of_descriptors(limit: usize) -> Self {
         Self {
             connections: CONNECTIONS_MAX.min(limit / 8).max(1),

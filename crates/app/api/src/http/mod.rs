@@ -1,23 +1,26 @@
-//! HTTP API of the agent: documents for programs and people, and commands.
+//! The agent's HTTP API: read endpoints and commands.
 //!
-//! Every answer is made from the newest immutable snapshot and written without any lock, so that a
-//! slow client delays no other. This module makes no decisions: routes come from `routes`, records
-//! from the catalog, and commands are forwarded to the agent. Paths, bodies and headers follow the
-//! recorded answers of Go Sidecar, so its clients work unchanged. `/metrics`, `/health`, `/ready`
-//! and `/api/v2/` are additions.
+//! Every response is built from the newest immutable snapshot and written without any lock, so that
+//! a slow client delays no other. This module makes no decisions: routes come from `routes`,
+//! records from the catalog, and commands are forwarded to the agent. Paths, bodies and headers
+//! follow the recorded responses of Go Sidecar, so its clients work unchanged. `/metrics`,
+//! `/health`, `/ready` and `/api/v2/` are additions.
 //!
-//! - `router`: router, from method and path to a request
+//! - `router`: maps a method and path to an endpoint
 //! - `request_handler`: state that all requests share
 //! - `handlers`: request handlers; `query`: their parameters; `response`: response helpers
-//! - `v2`: the documents and events of `/api/v2`
-//! - `documents`: cache of the large documents, encoded once per snapshot; `service_documents`: those of `/api/v2`
-//! - `traffic_cache`: cache of the traffic summaries; `encoded`: the forms of a document in both caches
-//! - `watch`: the streaming answer of Go Sidecar; `streaming`: streaming bodies
+//! - `v2`: the responses and events of `/api/v2`
+//! - `documents`: cache of the large response bodies, encoded once per snapshot;
+//!   `service_documents`: those of `/api/v2`
+//! - `traffic_cache`: cache of the traffic summaries; `encoded`: the plain and gzipped bodies in
+//!   both caches
+//! - `watch`: Go Sidecar's streaming endpoint; `streaming`: streaming bodies
 //! - `limits`: connection limits
 //! - `connection`: limits and timeouts of one connection
 //! - `access`: access control; `tls`: encryption of connections
 //! - `key_commands`: changes of the gossip keys
-//! - `commands`, `host_drain`: drain and undrain of an instance, and of the host; `profile`: CPU profiles
+//! - `commands`, `host_drain`: drain and undrain of an instance, and of the host; `profile`: CPU
+//!   profiles
 
 mod access;
 mod commands;
@@ -97,14 +100,15 @@ use crate::{
 
 /// Timeout for open connections to finish after the agent stops.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause after a failed accept, so that running out of file descriptors does not become a busy loop.
+/// Delay after a failed accept, so that running out of file descriptors does not become a busy
+/// loop.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 /// Idle time before TCP keepalive probes; a vanished client is detected after this time and three
 /// probes.
 const KEEPALIVE_IDLE: Duration = Duration::from_secs(60);
 /// Interval between keepalive probes.
 const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(10);
-/// Maximum number of unhealthy instances in one answer whose host is asked for the evidence.
+/// Maximum number of unhealthy instances per response whose host is asked why the check failed.
 const EVIDENCE_MAX: usize = 8;
 
 /// Data sources of the API, and the destination of its commands.
@@ -120,7 +124,7 @@ pub struct Api {
     pub routing_tx: mpsc::Sender<cluster_state::writer::RoutingRequest>,
     /// History of all agents.
     pub history: history::collect::ClusterHistory,
-    /// Calls of all hosts.
+    /// Traffic statistics of all hosts.
     pub traffic: traffic::ClusterTraffic,
     /// Access rules.
     pub access: Arc<Access>,
@@ -142,7 +146,7 @@ pub struct Api {
     pub page: Arc<Page>,
     /// Permit to record a profile; `None` if the profiler is off.
     pub profiler: Option<Profiler>,
-    /// The document of `/api/v2/settings`.
+    /// The response body of `/api/v2/settings`.
     pub settings: Arc<str>,
     /// Returns `true` if gossip is encrypted; must not block.
     pub encrypted: Arc<dyn Fn() -> bool + Send + Sync>,
@@ -164,17 +168,17 @@ pub enum Role {
 pub struct MemberCommands {
     /// Destination of drain and undrain commands.
     pub drain_tx: mpsc::Sender<cluster_state::writer::DrainRequest>,
-    /// Destination of these commands for the whole host.
+    /// Destination of drain and undrain commands for the whole host.
     pub host_drain_tx: mpsc::Sender<cluster_state::writer::HostDrainRequest>,
-    /// Destination of commands for the holds of a deploy.
+    /// Destination of commands that hold traffic back from new instances during a deploy.
     pub hold_tx: mpsc::Sender<cluster_state::writer::HoldRequest>,
-    /// Destination of requests for the turn of a deploy.
+    /// Destination of requests for the deploy lock.
     pub locks_tx: mpsc::Sender<cluster_state::locks::Request>,
     /// Destination of commands to forget a dead host; `None` without gossip.
     pub departures: Option<cluster_state::departures::Departures>,
     /// Destination of commands that name the home of a service; `None` without gossip.
     pub homes: Option<cluster_state::data_homes::HomeKeeper>,
-    /// The engines of all hosts; `None` without gossip.
+    /// Reads the container inventories of all hosts; `None` without gossip.
     pub inventories: Option<cluster_state::inventories::InventoryReader>,
     /// The problems and releases of all hosts; `None` without gossip.
     pub problems: Option<Arc<crate::cluster_problems::ProblemReader>>,
@@ -182,9 +186,9 @@ pub struct MemberCommands {
     pub drains_written_rx: channel::Receiver<cluster_state::drains::drains_file::Written>,
     /// Gossip keys, if the agents of this cluster change them themselves.
     pub keys: Option<Arc<keys::store::KeyStore>>,
-    /// Place of the proofs for commands about keys.
+    /// The directory in which clients put the proofs that authorise key commands.
     pub state_directory: StateDirectory,
-    /// Destination of commands to take a join line.
+    /// Destination of requests to join a cluster.
     pub join_tx: mpsc::Sender<JoinRequest>,
 }
 
@@ -199,7 +203,8 @@ impl Api {
         }
     }
 
-    /// Returns the evidence of the failed checks of the first unhealthy instances, as far as their hosts answer.
+    /// Returns why the health checks of the first unhealthy instances failed, for those whose hosts
+    /// respond.
     async fn failures(
         &self,
         snapshot: &Snapshot,
@@ -229,7 +234,8 @@ impl Api {
                 .last_failure(checks_rx, snapshot, service)
                 .await;
         }
-        // Other hosts send their evidence as one text, of which no part is known to be harmless.
+        // Other hosts describe a failure in a single string, no part of which is known to be free
+        // of secrets.
         let is_own = *service.hostname == *snapshot.hostname;
         let check = self.local.check(&service.id, audience).filter(|_| is_own);
         let last = check
@@ -238,7 +244,7 @@ impl Api {
         Some(last.map_or_else(|| HIDDEN.to_owned(), |last| last.summary))
     }
 
-    /// Reason why the data plane with the oldest routes does not apply new ones.
+    /// Returns the error that keeps the data plane with the oldest routes from applying new ones.
     fn plane_trouble(&self) -> Option<String> {
         let reports = self.local.planes.all().into_values();
         let problems =
@@ -298,14 +304,15 @@ pub async fn serve(listeners: Vec<TcpListener>, api: Api, shutdown: Cancellation
         }
         let client = match (stream.peer_addr(), stream.local_addr()) {
             (Ok(peer), Ok(local)) => Some(ClientAddresses { peer, local }),
-            // The client has disconnected already; otherwise it is treated as remote.
+            // The client has most likely disconnected. If not, it is treated as remote.
             _ => None,
         };
         let (handler, shutdown, tls) = (handler.clone(), shutdown.clone(), tls.clone());
         sys::task::spawn_in(&mut connections, async move {
             let stream: Box<dyn Stream> = match tls {
                 None => Box::new(stream),
-                // Without the box, each connection would keep the room for a handshake until its end.
+                // Without the box, each connection would keep the memory for the handshake until it
+                // closes.
                 Some(tls) => match Box::pin(tls.accept(stream)).await {
                     Some(encrypted) => Box::new(encrypted),
                     None => return,

@@ -1,4 +1,4 @@
-//! The wait for the end of the connections of drained instances.
+//! Waits for the connections of drained instances to close.
 
 use std::{collections::BTreeSet, net::SocketAddr, sync::Arc, time::Duration};
 
@@ -8,7 +8,7 @@ use routes::View;
 use sys::task::blocking;
 use tokio::time::{Instant, sleep};
 
-/// Pause between two counts of the connections.
+/// Interval between counts of the open connections.
 const COUNT_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Open connections of an instance; `None` if some of them are not visible.
@@ -27,7 +27,8 @@ pub(super) async fn await_connections(
         owners.resize(ports.len(), index);
     }
     let observer = Arc::new(blocking(move || Observer::new(&ports)).await);
-    // Later connections are those of health checks, or of clients that bypass the routes.
+    // Once an instance has been idle, later connections come from health checks, or from clients
+    // that bypass the routes.
     let mut was_idle = vec![false; instances.len()];
     loop {
         let counting = observer.clone();
@@ -52,7 +53,7 @@ pub(super) async fn await_connections(
     }
 }
 
-/// Returns the TCP ports of an instance to which proxies lead.
+/// Returns an instance's proxied TCP ports.
 fn tcp_ports(view: &View, record: &Service) -> Vec<InstancePort> {
     // The proxy reaches an isolated container from inside the container's own network.
     let container = view.host.containers.get(&record.id);

@@ -22,7 +22,7 @@ const WORD_BYTES_MAX: usize = 255;
 const CALLS_WINDOW_SECONDS: u64 = 60;
 const NO_LISTING: &str = "Docker did not list the project's containers";
 
-/// A guest has none, so its documents are empty.
+/// Returns the problem reader. A guest has none, so its responses are empty.
 fn reader(api: &Api) -> Option<&ProblemReader> {
     api.commands().ok()?.problems.as_deref()
 }
@@ -34,7 +34,7 @@ pub(super) async fn document(api: &Api) -> String {
     }
 }
 
-/// The metrics that need the engine.
+/// Renders the deploy metrics, which require a request to the Docker daemon.
 pub(super) async fn metrics(api: &Api) -> String {
     let Some(reader) = reader(api) else {
         return String::new();
@@ -52,7 +52,8 @@ pub(super) async fn deploy_status(api: &Api, project: &str, head: &Parts) -> Out
     };
     if services.iter().any(|status| status.calls.is_some()) {
         let catalog = api.views_rx.borrow().catalog.clone();
-        // It has the instances of all services with errors.
+        // Even without a service filter, the summary lists the instances of every service that has
+        // errors.
         let summary = api
             .traffic
             .summary(&catalog, Question::new(CALLS_WINDOW_SECONDS, None))
@@ -79,7 +80,7 @@ pub(super) async fn note_event(member: &MemberCommands, project: &str, head: &Pa
     apply(member, project, vec![RequestBody::json(head).await?]).await
 }
 
-/// The only note of a deploy by version 0.6.0, which names no services.
+/// Records a deploy by version 0.6.0, which sends only this one request and names no services.
 pub(super) async fn note_deploy(member: &MemberCommands, project: &str, head: &Parts) -> Outcome {
     let commit = Query::of(head, &["commit"])?
         .get("commit")

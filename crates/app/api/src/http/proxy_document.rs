@@ -8,7 +8,7 @@ use proxy::builtin::{
 use super::routes_document::{address_and_via, mode};
 use crate::schema::{Mode, Proxy, ProxyEndpoint, ProxyPort, Requests, Tunnels};
 
-/// Returns the document.
+/// Builds the response from the built-in proxy's status.
 pub(super) fn document(plane: &PlaneStatus) -> Proxy {
     let (tcp, udp) = (plane.ports.iter(), plane.udp.iter());
     let tcp = tcp.map(|(number, status)| port(*number, status, status.mode.into()));
@@ -103,8 +103,8 @@ fn requests(requests: &RequestStatus) -> Requests {
     }
 }
 
-/// Returns the upper bound of the bucket that contains this quantile, in milliseconds; `None` without answers, or
-/// beyond the last bound.
+/// Returns the upper bound of the bucket that contains this quantile, in milliseconds; `None`
+/// without samples, or beyond the last bound.
 fn quantile(buckets: &[u64], part: f64) -> Option<f64> {
     let count: u64 = buckets.iter().sum();
     let wanted = (count as f64 * part).ceil() as u64;

@@ -18,7 +18,7 @@ use super::response::{Outcome, reject};
 pub(super) const BODY_BYTES_MAX: u64 = 64 * 1024;
 const READ_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// An extension of the request's head.
+/// A request's unread body, stored in the extensions of the request head.
 #[derive(Clone)]
 pub(super) struct RequestBody(Arc<Mutex<Body>>);
 

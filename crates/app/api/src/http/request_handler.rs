@@ -1,4 +1,5 @@
-//! State that all requests share: caches and permits. `handlers` and `v2` add the methods that answer requests.
+//! State that all requests share: caches and permits. `handlers` and `v2` add the methods that
+//! handle requests.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ use super::{
 /// Maximum number of concurrent explanations: each copies the catalog, and may ask the engine and other hosts.
 const EXPLANATIONS_MAX: usize = 2;
 
-/// Answers requests. Shared by all connections.
+/// Handles API requests. Shared by all connections.
 #[derive(Debug)]
 pub(super) struct RequestHandler {
     pub(super) api: Api,
@@ -45,7 +46,7 @@ impl RequestHandler {
         }
     }
 
-    /// Returns an endless response of this media type, or an error if there are too many watchers.
+    /// Returns a streaming response of this media type, or an error if there are too many watchers.
     pub(super) fn stream<R: Reader>(
         &self,
         kind: &'static str,

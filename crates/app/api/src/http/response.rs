@@ -13,7 +13,7 @@ use super::encoded::Content;
 pub(super) const JSON: &str = "application/json";
 pub(super) const PLAIN: &str = "text/plain; charset=utf-8";
 
-/// Marks an endless response: its connection counts as a watcher from now on.
+/// Marks a streaming response: its connection counts as a watcher from now on.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct StreamingResponse;
 
@@ -46,7 +46,7 @@ pub(super) fn error(status: StatusCode, message: &str) -> Response {
     body(status, JSON, document)
 }
 
-/// Returns a JSON string, escaped as in the documents of Go Sidecar.
+/// Returns a JSON string, escaped the way Go Sidecar does it.
 pub(super) fn go_string(text: &str) -> String {
     let mut string = String::new();
     json::write_text(&mut string, text);
@@ -78,8 +78,7 @@ pub(super) fn redirect(location: &str) -> Response {
     with_header(response, header::LOCATION, location)
 }
 
-/// Returns `true` if the client has the document with this entity tag (in quotes), compressed or
-/// not.
+/// Returns `true` if `If-None-Match` lists this entity tag (in quotes), or its gzip variant.
 pub(super) fn has_matching_etag(head: &Parts, tag: &str) -> bool {
     let mut cached = list(head, header::IF_NONE_MATCH).map(|tag| tag.trim_start_matches("W/"));
     cached.any(|cached| cached == "*" || cached == tag || cached == compressed_tag(tag))
@@ -92,7 +91,8 @@ fn list(head: &Parts, name: HeaderName) -> impl Iterator<Item = &str> {
     values.flat_map(|list| list.split(',')).map(str::trim)
 }
 
-/// The entity tag of the compressed form: a strong tag identifies exact bytes.
+/// Returns the entity tag of the gzipped body. It must differ, as a strong tag identifies exact
+/// bytes.
 fn compressed_tag(tag: &str) -> String {
     format!("{}-gzip\"", tag.trim_end_matches('"'))
 }
@@ -129,10 +129,11 @@ pub(super) fn accepts_gzip(head: &Parts) -> bool {
     })
 }
 
-/// A response with one form of a JSON document, and with the entity tag of that form if the document has one.
+/// Builds a response from a plain or gzipped JSON body, with the matching variant of `tag` if one
+/// is given.
 pub(super) fn encoded(content: Content, tag: Option<&str>) -> Response {
     let mut response = json(content.bytes);
-    // Go Sidecar's plain documents have no such header.
+    // Go Sidecar sends no `Vary` header with its uncompressed responses.
     if content.is_gzipped || tag.is_some() {
         response = with_header(response, header::VARY, "Accept-Encoding");
     }

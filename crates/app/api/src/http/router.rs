@@ -1,6 +1,6 @@
-//! Request router: maps a method and a path to a target. Pure. The recorded answers of Go Sidecar
-//! define its behaviour, including quirks: below `/api/`, an unknown single segment is a known path
-//! with a wrong method.
+//! Request router: maps a method and a path to an endpoint. No I/O. The recorded responses of Go
+//! Sidecar define its behaviour, including quirks: below `/api/`, an unknown single segment is
+//! treated as a known path with a wrong method.
 
 use axum::http::Method;
 use data_encoding::HEXLOWER_PERMISSIVE;
@@ -12,7 +12,7 @@ use super::{
     v2::{self, V2Endpoint},
 };
 
-/// A request that the API can answer.
+/// An endpoint of the API.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum ApiEndpoint {
     /// `/`: redirects to the web page.
@@ -29,13 +29,13 @@ pub(super) enum ApiEndpoint {
     OneService(String),
     /// The whole state.
     State,
-    /// A stream of documents: one now, and one after each change.
+    /// A streaming response: the catalog now, and again after each change.
     Watch,
-    /// A command, which only members take.
+    /// A command; only cluster members accept these, not guests.
     Command(Command),
     /// A CORS preflight request.
     Preflight,
-    /// A document in an unsupported format.
+    /// A known resource with an unsupported file extension.
     UnknownExtension {
         /// Whether the supported format is open to pages of other origins.
         cross_origin: bool,
@@ -58,28 +58,28 @@ pub(super) enum ApiEndpoint {
     Ready,
 }
 
-/// A request that changes something. Its method is POST.
+/// A POST request that changes state.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum Command {
     /// Drains or undrains an instance of this host.
     Drain(DrainCommand),
     /// Forgets a dead host, by name.
     ForgetHost(String),
-    /// Names the home of a service.
+    /// Sets the home of a service.
     ChooseHome(String),
     /// Forgets the home of a service.
     ForgetHome(String),
-    /// Takes or renews this host's turn to replace a service.
+    /// Acquires or renews this host's deploy lock for a service.
     TakeTurn(String),
-    /// Ends that turn.
+    /// Releases this host's deploy lock for a service.
     EndTurn(String),
-    /// Takes or renews the hold of this host's new instances of a service.
+    /// Takes or renews a hold, which keeps traffic from this host's new instances of a service.
     TakeHold(String),
-    /// Ends that hold.
+    /// Releases the hold on a service's new instances.
     EndHold(String),
-    /// Notes a deploy of a project on this host.
+    /// Records a finished deploy of a project on this host, as version 0.6.0 reports it.
     NoteDeploy(String),
-    /// Records the progress of such a deploy.
+    /// Records one event of a project's deploy on this host.
     NoteDeployEvent(String),
     /// Drains the whole host.
     DrainHost,
@@ -87,7 +87,7 @@ pub(super) enum Command {
     UndrainHost,
     /// Changes the gossip keys of the cluster.
     ChangeKeys(KeyChange),
-    /// Makes this host take a join line.
+    /// Makes this host join a cluster with a join line.
     Join,
     /// Adds an invitation.
     Invite,
@@ -108,7 +108,7 @@ pub(super) enum RouteError {
     Moved(String),
 }
 
-/// Finds the target of a request.
+/// Maps a request's method and path to its endpoint.
 pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteError> {
     let Some(relative) = path.strip_prefix('/') else {
         return Err(RouteError::NotFound);
@@ -118,7 +118,7 @@ pub(super) fn resolve(method: &Method, path: &str) -> Result<ApiEndpoint, RouteE
         return Err(RouteError::Moved(clean));
     }
     let get = |target| check_method(&[Method::GET], method, target);
-    // Paths that Go Sidecar does not have, and those of its file server, answer HEAD too.
+    // Paths that Go Sidecar does not have, and those of its file server, also accept HEAD.
     let read = |target| check_method(&[Method::GET, Method::HEAD], method, target);
     let post = |command| check_method(&[Method::POST], method, ApiEndpoint::Command(command));
     let decode = |segment| percent_decode(segment).ok_or(RouteError::NotFound);
@@ -203,7 +203,7 @@ fn check_method(
         .ok_or(RouteError::MethodNotAllowed)
 }
 
-/// Documents that exist both below `/api` and, for old clients, at the root.
+/// Resolves the endpoints that exist both below `/api` and, for old clients, at the root.
 fn document(file: &str) -> Option<ApiEndpoint> {
     if file == "watch" {
         return Some(ApiEndpoint::Watch);
@@ -218,7 +218,7 @@ fn document(file: &str) -> Option<ApiEndpoint> {
     }
 }
 
-/// `NAME.json`; the name may hold dots, and slashes when they are percent-encoded.
+/// Resolves `NAME.json`; the name may contain dots, and percent-encoded slashes.
 fn one_service(file: &str) -> Option<ApiEndpoint> {
     let file = percent_decode(file)?;
     let (name, extension) = file.rsplit_once('.')?;

@@ -6,7 +6,7 @@ use routes::{Destination, Endpoint, Exclusion, ExclusionReason, Route, Routes};
 
 use crate::schema::{self, Mode, RouteObstacle};
 
-/// Returns the document.
+/// Converts the routing table to its API representation.
 pub fn document(routes: &Routes) -> schema::Routes {
     let (tcp, udp) = (routes.served(), routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
@@ -21,7 +21,7 @@ pub fn document(routes: &Routes) -> schema::Routes {
     }
 }
 
-/// Returns the mode of a port in documents.
+/// Returns a port's mode as the API reports it.
 pub(super) fn mode(protocol: Protocol, mode: ProxyMode) -> Mode {
     match protocol {
         Protocol::Tcp => mode.into(),

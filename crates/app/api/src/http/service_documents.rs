@@ -1,4 +1,5 @@
-//! Documents of `/api/v2` about services and their instances. Pure functions of a snapshot and its routes.
+//! Response bodies of `/api/v2` for services and their instances. Pure functions of a snapshot and
+//! its routes.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -37,7 +38,8 @@ fn is_removed(snapshot: &Snapshot, record: &Service) -> bool {
     record.is_tombstone() && !snapshot.is_down(record)
 }
 
-/// Marks the services of a traffic summary that are down. The catalog may have forgotten one that is still called.
+/// Marks the services of a traffic summary that are down. This includes services that still get
+/// traffic after the catalog has forgotten them.
 pub(super) fn mark_down(snapshot: &Snapshot, homes: &Homes, services: &mut [ServiceTraffic]) {
     let (by_name, expected) = (by_name(snapshot), Expected::of(snapshot, homes));
     for service in services {
@@ -58,7 +60,8 @@ pub(super) fn summaries(snapshot: &Snapshot, routes: &Routes, homes: &Homes) -> 
     })
 }
 
-/// A record that is converted while it is written, so that a large document needs no copy of the catalog.
+/// A catalog record that is converted to an `Instance` during serialisation, so that a large
+/// response needs no copy of the catalog.
 struct Converted<'a>(&'a Snapshot, &'a Service);
 
 impl Serialize for Converted<'_> {
@@ -67,7 +70,7 @@ impl Serialize for Converted<'_> {
     }
 }
 
-/// A list of instances, which are those of one service if it has a name.
+/// Encodes a list of instances. `name` is set if they are the instances of one service.
 pub(super) fn instances<'a>(
     snapshot: &Snapshot,
     name: Option<&str>,

@@ -1,4 +1,4 @@
-//! Streaming bodies without an end, produced by a reader that waits for the next part.
+//! Unbounded streaming bodies, produced by a reader that waits for the next chunk.
 
 use std::convert::Infallible;
 
@@ -8,14 +8,15 @@ use futures_util::{StreamExt as _, stream};
 use tokio::sync::OwnedSemaphorePermit;
 use tokio_util::sync::CancellationToken;
 
-/// Source of the parts of a body.
+/// Source of the chunks of a streaming body.
 pub(super) trait Reader: Send + 'static {
-    /// Waits for the next part. `None` ends the body.
+    /// Waits for the next chunk. `None` ends the body.
     fn next(&mut self) -> impl Future<Output = Option<Bytes>> + Send;
 }
 
-/// A body of all parts of a reader, which holds a watcher permit. Each part is requested after the previous one was
-/// taken. After `shutdown`, the body ends when no part is ready.
+/// Returns a body that streams a reader's chunks and holds a watcher permit. Each chunk is
+/// requested only after the previous one was consumed. After `shutdown`, the body ends as soon as
+/// no chunk is ready.
 pub(super) fn body(
     reader: impl Reader,
     shutdown: CancellationToken,

@@ -1,5 +1,5 @@
 //! Tests of the API from the client's side: a real server on a loopback port against recorded
-//! answers, and single connections with virtual time for timeouts.
+//! responses, and single connections with virtual time for timeouts.
 
 mod closed;
 mod commands;
@@ -179,7 +179,7 @@ impl Agent {
     }
 }
 
-/// The passed check of an instance of `web`, by the ID of the instance.
+/// Returns a passing health check for an instance of `web`, keyed by the instance's ID.
 pub(crate) fn passed_check(id: &str) -> std::collections::BTreeMap<String, CheckStatus> {
     let check = CheckStatus {
         service: "web".to_owned(),
@@ -355,7 +355,7 @@ impl Reply {
         serde_json::from_slice(&self.bytes).unwrap()
     }
 
-    /// Empty if the header is missing.
+    /// Returns a header's value; empty if the header is missing.
     fn header(&self, name: &str) -> &str {
         self.headers
             .get(name)
@@ -404,7 +404,7 @@ impl RequestHandler {
     }
 }
 
-/// An endless body.
+/// A streaming response body.
 struct Stream(BodyDataStream);
 
 impl Stream {

@@ -37,7 +37,7 @@ const FILE_BYTES_MAX: u64 = 1 << 20;
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(10);
 /// First byte of a TLS handshake.
 const HANDSHAKE_BYTE: u8 = 22;
-/// Answer to a client that does not begin a TLS handshake.
+/// Response to a client that does not begin a TLS handshake.
 const PLAINTEXT_RESPONSE: &[u8] = b"HTTP/1.1 400 Bad Request\r\nContent-Type: application/json\r\n\
     Connection: close\r\nContent-Length: 86\r\n\r\n\
     {\"message\":\"this port requires TLS: use https:// instead of http://\",\"status\":\"error\"}";
@@ -62,8 +62,8 @@ impl Tls {
             let mut first = [0];
             if stream.peek(&mut first).await.ok()? == 1 && first[0] != HANDSHAKE_BYTE {
                 let mut stream = stream;
-                // Read the request first: closing a socket with unread data resets it, and the client would lose the
-                // answer.
+                // Read the request first: closing a socket with unread data resets it, and the
+                // client would lose the response.
                 let _ = stream.read(&mut [0; 4096]).await;
                 // An error means that the client has disconnected.
                 let _ = stream.write_all(PLAINTEXT_RESPONSE).await;

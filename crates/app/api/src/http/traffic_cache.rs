@@ -1,8 +1,9 @@
-//! Cache of the traffic summaries. All readers of a window share one summary until it is due, so many pages cost the
-//! cluster as much as one.
+//! Cache of the traffic summaries. All clients share one summary per time window until it expires,
+//! so many open web UIs cost the cluster as much as one.
 //!
-//! It shares only [`Encoded`] with `documents`. A document there lasts as long as its snapshot, and is never older than
-//! the request. A summary costs a question to all hosts and changes without a new snapshot, so it expires by time.
+//! Only [`Encoded`] is shared with the cache in `documents`, whose entries last as long as their
+//! snapshot and are never older than the request. A summary requires a query to all hosts and
+//! changes without a new snapshot, so it expires by time.
 
 use std::sync::Arc;
 
@@ -11,7 +12,7 @@ use traffic::{TrafficSummary, WINDOWS};
 
 use super::encoded::Encoded;
 
-/// The latest summary of each window.
+/// The latest traffic summary for each time window.
 pub(super) type Summaries = [Mutex<Option<Arc<Cached>>>; WINDOWS.len()];
 
 #[derive(Debug)]

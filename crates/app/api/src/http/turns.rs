@@ -12,7 +12,7 @@ use super::{
 };
 use crate::schema::{Turn, TurnOutcome, encode};
 
-/// Makes one attempt. A repetition renews the turn.
+/// Makes one attempt to acquire the deploy lock. Repeating the request renews it.
 pub(super) async fn take(member: &MemberCommands, service: String, head: &Parts) -> Outcome {
     Query::of(head, &[])?;
     let (outcome_tx, outcome_rx) = oneshot::channel();

@@ -1,5 +1,6 @@
-//! The web page, embedded into the binary: a few files without third-party code. The page reads all its data from the
-//! API, so this module holds no state. Files in a directory of the operator can replace the embedded ones.
+//! The web UI, embedded in the binary: a few files without third-party code. The UI reads all its
+//! data from the API, so this module holds no state. Files in an operator-supplied directory can
+//! override the embedded ones.
 
 use std::{
     collections::HashMap,
@@ -28,12 +29,12 @@ pub(super) const POLICY: &str = "default-src 'none'; script-src 'self'; style-sr
 /// Largest replacement of an embedded file, in bytes.
 const REPLACEMENT_BYTES_MAX: u64 = 4 * 1024 * 1024;
 
-/// A file of the page.
+/// A static file of the web UI.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct File {
-    /// Its name below `/ui/`.
+    /// The file's name below `/ui/`.
     pub name: &'static str,
-    /// Its media type.
+    /// The file's media type.
     pub kind: &'static str,
     content: &'static Embedded,
 }
@@ -44,12 +45,12 @@ impl File {
     }
 }
 
-/// The page as it is served.
+/// The web UI as it is served: the embedded files plus the operator's overrides.
 #[derive(Debug)]
 pub struct Page {
     /// Replacements of embedded files, by file name.
     replacements: HashMap<&'static str, Bytes>,
-    /// Computed when the page is first requested.
+    /// Hash of all files, computed when the UI is first requested.
     version: OnceLock<u64>,
 }
 

@@ -1,7 +1,7 @@
-//! The streaming answer of Go Sidecar: a document at once and another after each change,
+//! Go Sidecar's watch endpoint: streams one JSON document at once and another after each change,
 //! concatenated.
 //!
-//! Level-triggered: the next document is made from the newest snapshot after the client has read
+//! Level-triggered: the next document is built from the newest snapshot after the client has read
 //! the previous one. A slow client skips intermediate documents, always gets the latest one, and
 //! delays no other client.
 

@@ -1,4 +1,4 @@
-//! Metrics of the calls of this host's clients, in all data planes.
+//! Metrics of the traffic from this host's clients, across all data planes.
 
 use super::{Metrics, MetricsText, label};
 

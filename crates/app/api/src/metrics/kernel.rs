@@ -51,7 +51,7 @@ impl Metrics {
         text.help("Connections to an endpoint.")
             .counter("sidecar_kernel_connections_total")
             .each(&endpoints, |endpoint| endpoint.connections);
-        // Released names stay.
+        // Keep the names of these retired metrics, because released versions exported them.
         for name in ["sidecar_kernel_packets_total", "sidecar_kernel_bytes_total"] {
             text.help("Has no samples: direct connections are not counted by packet.")
                 .counter(name);

@@ -28,7 +28,8 @@ pub(super) fn render(view: &View, text: &mut MetricsText) {
     let mut services = services(snapshot, &by_name);
     let omitted = services.len().saturating_sub(SERVICES_MAX);
     if omitted > 0 {
-        // Alerts need the services that are down, and then those with failing checks.
+        // Keep the services that alerts need most: those that are down, then those with failing
+        // checks.
         services.sort_by_key(|(_, counts)| (counts.alive > 0, counts.unhealthy == 0));
         services.truncate(SERVICES_MAX);
     }

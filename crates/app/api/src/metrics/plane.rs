@@ -41,7 +41,8 @@ pub(super) fn render(plane: &PlaneStatus, text: &mut MetricsText) {
     }
 }
 
-/// Returns the endpoints that have series, with their labels. Of too many, those that clients have used come first.
+/// Returns the endpoints that get their own series, with their labels. If there are too many, those
+/// that clients have used take priority.
 fn listed_endpoints<'a>(ports: &[(String, &'a PortStatus)]) -> Vec<(String, &'a EndpointStatus)> {
     let all = ports.iter().flat_map(|(labels, port)| {
         let endpoints = port.endpoints.iter();
@@ -158,7 +159,7 @@ fn write_endpoints(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsTe
         .each(endpoints, |endpoint| endpoint.received_bytes);
 }
 
-/// Writes the requests to endpoints in http and ws mode.
+/// Writes the request metrics of the endpoints in http and ws mode.
 fn write_requests(endpoints: &[(String, &EndpointStatus)], text: &mut MetricsText) {
     let requests = endpoints.iter();
     let requests =

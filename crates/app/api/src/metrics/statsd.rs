@@ -23,7 +23,8 @@ use sys::process::process_stats;
 
 /// Interval between reports.
 const PERIOD: Duration = Duration::from_secs(1);
-/// The receiver's name is resolved again after this time, and after any failure to send but a refused connection.
+/// The receiver's name is resolved again after this time, and after any send error other than a
+/// refused connection.
 const RESOLVE_EVERY: Duration = Duration::from_secs(60);
 /// UDP errors arrive with a later send. The receiver is considered reachable after this many reports without an error.
 const REPORTS_BELIEVED: u32 = 3;
@@ -88,7 +89,7 @@ impl Sender {
             }
             Err(error) => {
                 self.in_a_row = 0;
-                // A refused datagram was answered by an existing host, so the address is still valid.
+                // A refusal comes from an existing host, so the resolved address is still valid.
                 if error.kind() != io::ErrorKind::ConnectionRefused {
                     self.open = None;
                 }
@@ -204,7 +205,7 @@ impl Metrics {
     }
 }
 
-/// Returns the lines of a report.
+/// Returns the statsd lines for the changes between two readings.
 fn lines(last: &Reading, newest: &Reading, hostname: &str) -> Vec<String> {
     let before = |name| last.counters.iter().find(|counter| counter.0 == name);
     let counters = newest.counters.iter().filter_map(|&(name, value)| {

@@ -24,7 +24,7 @@ impl memberlist::Delegate for NoState {
     }
 }
 
-/// The metrics of an agent whose gossip accepts only 127.0.0.1.
+/// Returns the metrics of an agent whose gossip accepts only 127.0.0.1.
 async fn metrics(status: LocalStatus) -> (Metrics, impl Sized) {
     let mut config = memberlist::Config::lan("a", Ipv4Addr::LOCALHOST.into());
     config.bind = (Ipv4Addr::LOCALHOST, 0).into();

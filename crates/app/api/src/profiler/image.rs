@@ -13,14 +13,14 @@ const PROGRAM_BYTES_MAX: u64 = 1 << 30;
 /// An executable in memory.
 #[derive(Debug, Default)]
 pub(super) struct Image {
-    /// Path of its file.
+    /// Path of the executable file.
     pub(super) path: String,
     /// Build ID in hexadecimal digits, by which tools find the executable with symbols; may be empty.
     pub(super) build_id: String,
-    /// Address range of its code.
+    /// Address range of the executable's code.
     pub(super) start: u64,
     pub(super) end: u64,
-    /// Offset of this range in the file.
+    /// Offset of the code range in the file.
     pub(super) offset: u64,
     /// Start address, end address and name of each function, sorted; empty until `read_names`.
     pub(super) functions: Vec<(u64, u64, String)>,

@@ -1,11 +1,12 @@
-//! CPU profiler for this process and the proxy's. The profiles can be read with `go tool pprof` and similar tools.
+//! CPU profiler for this process and the proxy's. The profiles can be read with `go tool pprof` and
+//! similar tools.
 //!
-//! The kernel takes the samples (`perf_event_open`). No thread is interrupted by a signal, no code runs in the profiled
-//! threads, and static executables work like any other. The kernel follows frame pointers, with which this program is
-//! built.
+//! The kernel takes the samples (`perf_event_open`). No thread is interrupted by a signal, no code
+//! runs in the profiled threads, and static executables work like any other. The kernel follows
+//! frame pointers, with which this binary is built.
 //!
 //! - `samples`: stacks as addresses; `image`: the executable and its function names;
-//! - `profile`: encodes the file, pure.
+//! - `profile`: encodes the file, without I/O.
 
 mod image;
 mod profile;
@@ -33,7 +34,7 @@ pub enum ProfileError {
          that allows perf_event_open"
     )]
     Refused(std::io::Error),
-    /// The process has ended, or its executable cannot be read.
+    /// The process has exited, or its executable cannot be read.
     #[error("cannot inspect process {0}: {1}")]
     Unreadable(u32, std::io::Error),
 }

@@ -163,7 +163,7 @@ impl Profile {
         let is_code = (image.start..image.end).contains(&address);
         self.file.locations.push(Location {
             id,
-            // Addresses outside, such as the vDSO, belong to no file.
+            // Addresses outside the executable's code, such as the vDSO, belong to no mapping.
             mapping: if is_code { mapping } else { 0 },
             address,
             lines: Vec::from_iter(function.map(|function| Line { function })),

@@ -15,7 +15,7 @@ const STACKS_MAX: usize = 65_536;
 /// Values from here on are the kernel's context markers (`PERF_CONTEXT_MAX`), not addresses.
 const CONTEXT_MARKER_MIN: u64 = u64::MAX - 4095;
 
-/// Addresses, innermost first.
+/// A call stack as addresses, innermost frame first.
 pub(super) type Stack = Vec<u64>;
 
 /// Samples the threads of a process from `start` on.
@@ -86,7 +86,7 @@ impl Sampler {
                 *self.stacks.entry(stack).or_default() += 1;
             }
         }
-        // A thread that ends before it is found has used hardly any processor time.
+        // Ignore errors: a thread that exits before it is sampled has used hardly any CPU time.
         for thread in self.thread_ids().unwrap_or_default() {
             if !self.threads.contains_key(&thread) && self.threads.len() < THREADS_MAX {
                 let _ = self.sample_thread(thread);

@@ -1,4 +1,5 @@
-//! The one list of reasons why a service is down or degraded, for commands, page and metrics. Pure.
+//! The reasons why a service is down or degraded, shared by the CLI, the web UI and the metrics. No
+//! I/O.
 
 use sys::text::at_most;
 
@@ -8,14 +9,15 @@ use super::{Cause, CauseCode, ServiceSummary};
 const HOSTS_MAX: usize = 3;
 
 impl Cause {
-    /// The text for a service that is down without an instance.
+    /// The cause shown for a service that is down and has no instance.
     pub const STOPPED: &str = "it was stopped or removed, and still has callers";
-    /// The same for one that only its calls show. It may never have run.
+    /// The cause shown for a service that is known only from its traffic. It may never have run.
     pub const UNLISTED: &str = "it has callers, but no instance";
 }
 
 impl ServiceSummary {
-    /// Returns the causes that the agent has sent, or else those that follow from the other keys.
+    /// Returns the causes that the agent sent or, if there are none, derives them from the other
+    /// fields.
     pub fn causes(&self) -> Vec<Cause> {
         if !self.causes.is_empty() {
             return self.causes.clone();

@@ -1,7 +1,8 @@
-//! The one rule by which commands and the page show a service as down. Pure.
+//! The rule by which the CLI and the web UI show a service as down. No I/O.
 //!
-//! It differs from the released `state` and the metrics in two ways. It leaves out what nothing can call: containers without
-//! labels, and copies of data away from their home. And it includes a stopped service that still has callers.
+//! It differs from the older `state` field and the metrics in two ways. It ignores instances that
+//! no client can reach: containers without labels, and copies of a stateful service away from its
+//! home. And it includes a stopped service that still has callers.
 
 use std::{collections::BTreeSet, sync::Arc};
 
@@ -9,13 +10,14 @@ use catalog::{Homes, Service, Snapshot};
 
 use super::{Condition, Counts, ServiceState, ServiceSummary};
 
-/// The facts about a cluster by which all its services are judged.
+/// The cluster-wide state against which each service's condition is evaluated.
 #[derive(Debug)]
 pub(crate) struct Expected<'a> {
     pub(super) snapshot: &'a Snapshot,
     pub(super) homes: &'a Homes,
-    /// Services that a running container of their project may call, as project and service. No proxy counts the clients that
-    /// wait at a stand-in, so the Compose file has to tell that there are callers.
+    /// The (project, service) pairs that a running container of the same project may call. No proxy
+    /// counts the clients that wait at a stand-in, so only the Compose file shows that there are
+    /// callers.
     called: BTreeSet<(&'a str, &'a str)>,
 }
 
@@ -39,14 +41,15 @@ impl<'a> Expected<'a> {
     /// Whether the project of a removed instance still has its service, and could call it.
     fn includes(&self, record: &Service) -> bool {
         let mut ports = record.port_list().iter();
-        // A worker has the ports of its image, and refuses clients at them.
+        // A worker inherits the ports of its image, but refuses connections on them.
         ports.any(|port| port.is_named() && !record.traits.refuses(port.port))
             && (record.name.rsplit_once('/')).is_some_and(|name| self.called.contains(&name))
     }
 }
 
 impl Condition {
-    /// Judges a service by its listed instances. `has_failing_calls` comes from the traffic of the cluster.
+    /// Evaluates a service's condition from its listed instances. `has_failing_calls` comes from
+    /// the cluster's traffic statistics.
     pub(crate) fn of(
         instances: &[&Arc<Service>],
         expected: &Expected<'_>,
@@ -78,14 +81,15 @@ impl Condition {
 }
 
 impl ServiceSummary {
-    /// Returns its condition. Of an agent before 0.5.0, only the ports tell whether it has labels.
+    /// Returns the service's condition. Agents before 0.5.0 send none, so it is derived, taking
+    /// ports as the sign of a labelled service.
     pub fn condition(&self) -> Condition {
         let has_ports = !(self.service_ports.is_empty() && self.named_ports.is_empty());
         self.condition
             .unwrap_or_else(|| Condition::decide(self.instances, has_ports, false))
     }
 
-    /// Returns whether it is shown as down.
+    /// Returns whether the service is shown as down.
     pub fn is_down(&self) -> bool {
         self.condition() == Condition::Down
     }

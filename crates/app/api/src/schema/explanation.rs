@@ -1,4 +1,4 @@
-//! The answer of `explain`.
+//! The response of `/api/v2/explain`.
 
 use problem::Finding;
 use schemars::JsonSchema;

@@ -71,7 +71,8 @@ pub struct ForgottenHost {
 }
 
 impl Host {
-    /// Returns the IP address. Only this is accepted, since users paste it as part of a command.
+    /// Returns the host's IP address. Anything else in `address` is rejected, since users paste the
+    /// result as part of a command.
     pub fn ip(&self) -> Option<IpAddr> {
         let address = self.address.as_ref()?;
         let ip = address.parse().ok();

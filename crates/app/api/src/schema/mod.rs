@@ -1,8 +1,9 @@
-//! Types of the documents of `/api/v2`. The agent writes them, the commands read them, and `openapi.json` is generated
-//! from them, with the comments as descriptions.
+//! Request and response types of `/api/v2`. The agent writes them, the CLI reads them, and
+//! `openapi.json` is generated from them, with the doc comments as descriptions.
 //!
-//! Keys are a contract with programs: they may be added, but never changed. A reader may meet an agent of another
-//! version, so missing keys take their defaults, unknown keys are ignored, and most enums keep unknown words.
+//! JSON keys are a contract with clients: they may be added, but never changed. A client may talk
+//! to an agent of another version, so missing keys take their defaults, unknown keys are ignored,
+//! and most enums preserve unknown values.
 
 mod admissions;
 mod agent;
@@ -37,7 +38,7 @@ pub use self::{
 };
 pub(crate) use self::{condition::Expected, summary::by_name};
 
-/// Encodes a document that people read, too, as indented JSON.
+/// Encodes a response as indented JSON, for endpoints that people also read.
 pub(crate) fn encode_indented(document: &impl serde::Serialize) -> String {
     serde_json::to_string_pretty(document)
         .expect("invariant: documents have only plain keys and values")

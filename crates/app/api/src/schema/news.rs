@@ -1,4 +1,4 @@
-//! Changes, the other events of the stream, and the history.
+//! API types for changes, the other server-sent events, and the history.
 
 use catalog::{Status, Timestamp};
 use history::merge::ClusterEvent;

@@ -1,4 +1,4 @@
-//! Problems beyond those of one agent.
+//! API types for cluster-wide problems.
 
 use std::collections::BTreeSet;
 

@@ -102,7 +102,8 @@ impl Counts {
         self.tombstone > 0 && self.state() == ServiceState::Removed
     }
 
-    /// Returns the numbers as cells of a table. Scripts find them by position, so `down` has none of its own.
+    /// Returns the counts as table cells. Scripts read them by position, so `down` has no column of
+    /// its own.
     pub fn cells(self) -> [String; 5] {
         [
             self.alive,

@@ -1,4 +1,4 @@
-//! The summary of a service, from its records and routes. Pure.
+//! The summary of a service, from its records and routes. No I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,7 +11,7 @@ use routes::Routes;
 use super::{Condition, Counts, Expected, ServiceSummary, mode_of};
 
 impl ServiceSummary {
-    /// `instances` are all listed ones with this name.
+    /// Summarises a service. `instances` are all its listed instances.
     pub(crate) fn of(
         name: &str,
         instances: &[&Arc<Service>],
@@ -39,7 +39,7 @@ impl ServiceSummary {
         let named = named
             .filter_map(|((protocol, _), route)| (*protocol == Protocol::Tcp).then_some(route));
         let route = named.chain(numbered).find(|route| route.service == name);
-        // Its mode is shown if there is no route.
+        // The instance with the strongest port claim, whose mode is shown if there is no route.
         let strongest = instances.iter().min_by_key(|record| {
             let claims = record.port_list().iter();
             let claims = claims.filter(|port| port.service_port > 0);

@@ -1,4 +1,4 @@
-//! The cookies of one listener. Pure.
+//! The cookies of one listener. No I/O.
 //!
 //! The requests of each listener carry a unique cookie, for load balancers that choose a backend by cookie. Cookies
 //! that the receiver sets are sent back, as a browser would. Their scope is ignored, as there is only one URL.
@@ -11,7 +11,7 @@ const SESSION: &str = "sidecar-session-host";
 const COOKIES_MAX: usize = 32;
 const COOKIE_BYTES_MAX: usize = 4096;
 
-/// Names and values as sent, oldest first.
+/// Cookie names and values as sent, oldest first.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Cookies(Vec<(String, String)>);
 
@@ -21,7 +21,7 @@ impl Cookies {
         let fits =
             |char: &char| (' '..='~').contains(char) && !matches!(char, '"' | '\\' | ';' | ',');
         let hostname: String = hostname.chars().filter(fits).collect();
-        // Both types have the same range.
+        // Cannot fail: both timestamp types have the same range.
         let now = jiff::Timestamp::from_nanosecond(now.as_unix_nanos()).unwrap_or_default();
         // A time as Go prints it, quoted because it contains spaces.
         let value = format!("\"{hostname}-{}\"", gotemplate::Time::utc(now));

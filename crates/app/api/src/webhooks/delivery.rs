@@ -27,7 +27,8 @@ use sys::{
 
 /// Request timeout, as in Go Sidecar.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(3);
-/// Pauses after the first failures of a change, as in Go Sidecar, which then gives up.
+/// Delays after the first failed attempts to deliver a change, as in Go Sidecar, which then gives
+/// up.
 const RETRY_DELAYS: [Duration; 6] = [
     Duration::ZERO,
     Duration::ZERO,
@@ -36,10 +37,10 @@ const RETRY_DELAYS: [Duration; 6] = [
     Duration::from_millis(300),
     Duration::from_millis(400),
 ];
-/// The later pauses.
+/// Backoff for the attempts after `RETRY_DELAYS` is used up.
 const BACKOFF: Backoff = Backoff::new(Duration::from_secs(1), Duration::from_secs(30));
 
-/// One listener.
+/// The delivery state of one webhook listener.
 pub(super) struct Delivery {
     name: String,
     url: String,
@@ -49,7 +50,7 @@ pub(super) struct Delivery {
     status: ListenerStatus,
     /// `LastChanged` of the last state sent, whether it was accepted or not; initially the epoch.
     sent: Timestamp,
-    /// Losses of changes, for the log.
+    /// Rate-limits the log warning about missed changes.
     lag: RepeatedFailure,
 }
 

@@ -32,7 +32,7 @@ use net::http_client::{HttpClient, without_credentials};
 use routes::View;
 use sys::journal::SharedJournal;
 
-/// Maximum number of listeners, of instances and others; further ones are ignored and logged.
+/// Maximum number of listeners, configured or discovered; further ones are ignored and logged.
 const LISTENERS_MAX: usize = 256;
 
 /// Status of a webhook.
@@ -67,8 +67,9 @@ pub struct Settings {
     pub urls: Vec<String>,
     /// Name of this host, part of the cookie that ties a listener's requests to one backend.
     pub hostname: String,
-    /// Changes from the writer, which publishes the snapshot with a change first. The journal's capacity is the backlog
-    /// of the slowest listener: beyond it, the listener misses the oldest changes, never the last.
+    /// The catalog writer's journal of changes. The writer publishes a snapshot before the change
+    /// that it contains. The journal's capacity bounds a listener's backlog: beyond it, the
+    /// listener misses the oldest changes, never the last.
     pub changes: SharedJournal<Change>,
     /// The newest state.
     pub views_rx: watch::Receiver<Arc<View>>,
@@ -92,7 +93,7 @@ impl Dispatcher {
         let mut fixed = Listeners::new();
         for url in &settings.urls {
             let mut name = format!("UrlListener({})", without_credentials(url));
-            // Two URLs may differ only in the hidden part.
+            // Keep names unique: two URLs may differ only in their hidden credentials.
             while fixed.get(&name).is_some_and(|other| other != url) {
                 name.push('+');
             }
@@ -120,7 +121,7 @@ impl Dispatcher {
         }
     }
 
-    /// Starts and stops workers, for the listeners of the settings and these.
+    /// Starts and stops workers to match the configured listeners plus `wanted`.
     fn update(&mut self, mut wanted: Listeners) {
         wanted.extend(self.fixed.clone());
         self.workers.retain(|name, (url, _)| {
@@ -143,7 +144,7 @@ impl Dispatcher {
     }
 }
 
-/// Without the URLs, which may have passwords.
+/// Omits the URLs, which may contain passwords.
 impl fmt::Debug for Settings {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "Settings({} hidden)", self.urls.len())

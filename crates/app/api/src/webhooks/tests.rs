@@ -1,4 +1,4 @@
-//! Tests with listeners on the loopback interface that answer with a given status.
+//! Tests with listeners on the loopback interface that respond with a given status.
 
 use std::{
     net::SocketAddr,
@@ -35,7 +35,7 @@ impl Post {
     }
 }
 
-/// Answers every request with the status set.
+/// A listener that responds to every request with a configurable status.
 struct Receiver {
     address: SocketAddr,
     status: Arc<AtomicU16>,
@@ -251,7 +251,7 @@ async fn instance_listeners_are_added_and_removed_independently() {
     let (mut first, mut second) = (Receiver::start().await, Receiver::start().await);
     let mut fixture = Fixture::start(vec![fixed.url()]);
     fixture.served(1).await;
-    // This listener never answers, so each request times out after 3 s.
+    // This listener never responds, so each request times out after 3 s.
     let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let silent = listener_url("127.0.0.1", silent.local_addr().unwrap().port());
     let all = [

@@ -138,10 +138,10 @@ fn page_is_accepted_only_under_own_host_names() {
             let decision = access.authorize(loopback(), &head(method, path, &named));
             assert_eq!(decision, expected, "{host} {method} {path}");
         }
-        // The documents of Go Sidecar do not require a valid `Host`.
+        // The endpoints inherited from Go Sidecar do not require a valid `Host`.
         let decision = access.authorize(loopback(), &head("GET", "/api/state.json", &named));
         assert_eq!(decision, Ok(()), "{host}");
-        // A page has no token.
+        // A foreign web page has no token, so a token makes any `Host` acceptable.
         let named = [named[0], BEARER];
         let decision = access.authorize(loopback(), &head("GET", "/api/v2/routes", &named));
         assert_eq!(decision, Ok(()), "{host}");

@@ -8,7 +8,7 @@ use tokio::sync::oneshot;
 
 use super::*;
 
-/// A command that is done, and is on disk with version 2 of the drains.
+/// Returns the outcome of a successful command, saved as revision 2 of the drains.
 pub(super) fn done(
     name: &str,
     status: Status,

@@ -1,4 +1,5 @@
-//! Tests that `openapi.json` is correct: it lists every path, each path answers, and the answers match their schemas.
+//! Tests that `openapi.json` is correct: it lists every path, each path responds, and the responses
+//! match their schemas.
 
 use std::{collections::BTreeSet, sync::LazyLock};
 
@@ -216,7 +217,7 @@ pub(super) fn violations(schema: &str) -> impl Fn(&Value) -> Vec<String> {
 #[ignore = "needs jsonschema; tests/run runs it"]
 async fn responses_match_their_schemas() {
     let (handler, mut agent) = handler(cluster().snapshot().clone());
-    // A wait ends at once.
+    // Make wait requests return at once.
     agent.routing_rx.close();
     agent.route(Routes::of(&agent.snapshot()));
     agent.announce(Status::Draining);

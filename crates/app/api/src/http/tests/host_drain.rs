@@ -7,7 +7,8 @@ use cluster_state::{
 
 use super::*;
 
-/// Returns a catalog with instances of one service: so many on this host, and one of this status on another.
+/// Returns a catalog of one service, with `own` instances on this host and one with status `other`
+/// on another.
 fn catalog(own: usize, other: Status) -> Snapshot {
     let own = (0..own).map(|number| instance("web-01", &number.to_string(), Status::Alive, 1));
     let records = own.chain([instance("web-02", "other", other, 1)]);
@@ -46,7 +47,8 @@ impl Agent {
         request.order
     }
 
-    /// Answers an inquiry for the second host. Returns the number of its instances.
+    /// Responds to a confirmation request on behalf of the second host. Returns the number of
+    /// instances in the request.
     async fn answer_inquiry(&mut self, is_confirmed: bool) -> usize {
         let request = self.routing_rx.recv().await.unwrap();
         let (host, after) = ("web-02".to_owned(), Duration::ZERO);

@@ -1,5 +1,4 @@
-//! Tests of answers that are complete at once: those recorded from Go Sidecar, and those of
-//! `/api/v2`.
+//! Tests of non-streaming responses: those recorded from Go Sidecar, and those of `/api/v2`.
 
 use problem::Problem;
 use proxy::plane::Served;
@@ -127,7 +126,7 @@ async fn readiness_reports_the_trouble_of_a_lagging_data_plane() {
     proxy.trouble = Some(Problem::failed("proxy", "no answer"));
     agent.reports.publish("proxy", proxy);
     assert_eq!(handler.get("/ready").await.json()["trouble"], "no answer");
-    // The trouble is omitted while another part is awaited.
+    // The data plane's error is omitted while `/ready` waits for a different component.
     agent.ready_tx.send_replace(vec!["join"]);
     let expected = r#"{"status":"waiting","awaited":["join"]}"#;
     assert_eq!(handler.get("/ready").await.text(), expected);

@@ -4,10 +4,11 @@ use std::collections::BTreeSet;
 
 use serde_json::Value;
 
-/// Collects the names in an OpenAPI description, each with the way to it. Names of schemas are left out: no client sees them.
+/// Collects the names in an OpenAPI description, each with its path. Schema names are left out: no
+/// client sees them.
 struct Names<'a> {
     description: &'a Value,
-    /// The references that lead to the present place. A schema may contain itself.
+    /// The references being followed, to detect a schema that contains itself.
     open: Vec<&'a str>,
     found: BTreeSet<String>,
 }

@@ -1,5 +1,4 @@
-//! Tests of answers that take time: watches, clients that do not read, and requests that do not
-//! arrive.
+//! Tests of slow exchanges: watches, clients that do not read, and requests that do not arrive.
 
 use tokio::{io::DuplexStream, sync::OwnedSemaphorePermit, time::Instant};
 
@@ -67,7 +66,7 @@ async fn streams_hold_watcher_permits_instead_of_connection_permits() {
     }
 }
 
-/// Reads the next chunk of a chunked answer; `None` for the last.
+/// Reads the next chunk of a chunked response; `None` for the last.
 async fn chunk(stream: &mut (impl AsyncReadExt + Unpin)) -> Option<String> {
     let line = line(stream).await;
     let length = usize::from_str_radix(&line, 16).unwrap_or_else(|_| panic!("no length: {line:?}"));
@@ -146,7 +145,7 @@ async fn stalled_client_blocks_no_other_and_is_disconnected() {
         response_head(&mut reader).await;
         chunk(&mut reader).await.unwrap();
         for number in 1..=200 {
-            // The state has this name, and the event this ID.
+            // Use the event's ID as the cluster name, to match each state with its event.
             agent.publish(|snapshot| snapshot.cluster_name = agent.id(number).into());
             agent.announce(Status::Alive);
             assert!(

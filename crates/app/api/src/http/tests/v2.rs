@@ -1,4 +1,4 @@
-//! The documents below `/api/v2`.
+//! Tests of the responses below `/api/v2`.
 
 use std::{io::Read as _, net::SocketAddr};
 

@@ -4,7 +4,7 @@ use cluster_state::route_ack::{Applied, Confirmation};
 
 use super::*;
 
-/// Starts a request to wait, which ends with the document.
+/// Starts a wait request in a task that returns the response body.
 fn wait(instances: &[Service], query: &str) -> (Agent, JoinHandle<Value>) {
     let (handler, agent) = handler(merged(instances.to_vec()));
     let path = format!("/api/v2/wait/{query}");

@@ -12,7 +12,7 @@ use crate::{
     schema::{Admissions, AdmittedHost, Expulsion, Guest, GuestState, Invitation, InvitationState},
 };
 
-/// Returns the document with empty lists.
+/// Returns the response without the lists of invitations, expulsions and guests.
 pub(super) fn without_lists(api: &Api) -> Admissions {
     let exclusion = match api.commands() {
         Ok(member) => {
@@ -98,7 +98,7 @@ pub(in crate::http) fn invitation(invitation: &roster::Invitation) -> Invitation
     }
 }
 
-/// Returns the events from the time `since`.
+/// Returns the invitations, admissions and expulsions since `since` as history events.
 pub(super) fn events(admissions: &Admissions, since: Timestamp) -> Vec<Event> {
     let mut events = Vec::new();
     let mut add = |at, host: &str, action, by: &str, fingerprints: &[String]| {

@@ -1,11 +1,13 @@
-//! Event log for the clients of `/api/v2/events`: one [`Journal`] per topic. Each event is encoded once and shared.
+//! Event log for the clients of `/api/v2/events`: one [`Journal`] per topic. Each event is encoded
+//! once and shared.
 //!
-//! The journal of changes keeps [`CHANGES_MAX`] events. The other topics describe a current state, so their journals keep
-//! only the newest event. A client is represented by one cursor per topic, so it may read at any speed.
+//! The journal of changes keeps [`CHANGES_MAX`] events. The other topics describe a current state,
+//! so their journals keep only the newest event. A client is represented by one cursor per topic,
+//! so it may read at any speed.
 //!
-//! The writer has a journal of the same changes, from which this one is filled. That one has records, which the history
-//! and the webhooks read. This one has the finished events, with their IDs and their times of arrival, so that no client
-//! encodes a change, and a client that resumes gets the same bytes as the others.
+//! The changes are copied from the catalog writer's journal, which holds records for the history
+//! and the webhooks. This log holds encoded events, with their IDs and arrival times, so that
+//! nothing is encoded per client, and a client that resumes gets the same bytes as the others.
 
 use std::{
     array,
@@ -30,24 +32,25 @@ use crate::{
 
 /// Maximum number of changes that are kept.
 pub const CHANGES_MAX: usize = 4096;
-/// Most changes that a client takes from the journal at a time.
+/// Maximum number of changes that a client takes from the journal at a time.
 const BATCH_CHANGES_MAX: usize = 16;
-/// Pause per client after a wake-up. To wake a client and write to it takes less than half of this, so all clients
-/// together never use more than half a processor, regardless of the number of events.
+/// Delay per client after a wake-up. Waking a client and writing to it takes less than half of
+/// this, so all clients together never use more than half a CPU, regardless of the number of
+/// events.
 const WAKEUP_PAUSE_PER_CLIENT: Duration = Duration::from_micros(20);
-/// Shorter pauses are accumulated, as timers are not more precise.
+/// Shorter delays are accumulated, as timers are not more precise than this.
 const WAKEUP_PAUSE_MIN: Duration = Duration::from_millis(1);
 /// Clients are woken in this many groups, one after the other, so that other tasks need not wait for all clients.
 const CLIENT_GROUPS: usize = 16;
 
-/// A kind of events. Clients receive them in this order.
+/// A category of events. Clients receive them in this order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Topic {
     Changes,
     Hosts,
     Agent,
     Traffic,
-    /// Comments by which clients can detect a dead connection.
+    /// SSE comment lines, by which clients can detect a dead connection.
     Heartbeat,
 }
 
@@ -61,18 +64,19 @@ pub struct EventLog {
     pub(super) started: Timestamp,
     /// Identifier that is unique to this start of the agent on this host.
     pub(in crate::http) epoch: String,
-    /// By topic. Clients do not wait on this channel, as it would wake all of them at once.
+    /// One journal per topic. Clients do not wait on this channel, as it would wake all of them at
+    /// once.
     journals_tx: watch::Sender<[Journal<Bytes>; TOPICS]>,
     /// One channel per group of clients.
     wakeups_tx: [watch::Sender<()>; CLIENT_GROUPS],
-    /// Number of clients so far.
+    /// Number of clients that have connected since the start.
     pub(super) clients_tx: watch::Sender<usize>,
-    /// By topic. Each subscribed client holds a clone.
+    /// One reference count per topic: each subscribed client holds a clone.
     subscriptions: [Arc<()>; TOPICS],
 }
 
-/// A client. It takes further events only when its connection has room. If its position is no longer kept by then, it
-/// receives a `reset`.
+/// A subscriber of the event log. It takes further events only when its connection can accept them.
+/// If the journal has dropped its position by then, it receives a `reset`.
 pub(super) struct Client {
     log: Arc<EventLog>,
     /// Position in the journal of each subscribed topic.
@@ -139,7 +143,8 @@ impl EventLog {
         let cursors = topics.into_iter().map(|topic| {
             let cursor = match topic {
                 Topic::Changes => from,
-                // Only this state is current without a subscriber.
+                // Replay the latest `hosts` event: it is the only state kept current without a
+                // subscriber.
                 Topic::Hosts => 0,
                 _ => lasts[topic as usize],
             };
@@ -155,8 +160,8 @@ impl EventLog {
         }
     }
 
-    /// Returns the document of the changes after the one with the ID `since`. It has all kept changes if that ID is
-    /// unknown, or if later changes are no longer kept.
+    /// Returns the JSON list of the changes after the one with the ID `since`. It has all retained
+    /// changes if that ID is unknown, or if later changes have been dropped.
     pub(in crate::http) fn changes_since(&self, since: Option<&str>) -> String {
         let journals = self.journals_tx.borrow();
         let (journal, since) = (
@@ -192,7 +197,7 @@ impl EventLog {
             .ok()
     }
 
-    /// Encodes an event after which a client is at the change with this number.
+    /// Encodes a server-sent event whose ID is that of the change with this number.
     fn event(&self, number: u64, name: &str, data: &str) -> String {
         format!("id: {}\nevent: {name}\ndata: {data}\n\n", self.id(number))
     }
@@ -228,7 +233,7 @@ impl EventLog {
         self.publish(Topic::Changes, self.event(number, "change", &data));
     }
 
-    /// Wakes one group after the other, each if there are events since its last turn.
+    /// Wakes the client groups round-robin, each only if there are events since its last wake-up.
     async fn wake_clients(&self) {
         let mut journals_rx = [(); CLIENT_GROUPS].map(|()| self.journals_tx.subscribe());
         // Events may have been published before this task began.

@@ -1,4 +1,5 @@
-//! `/api/v2/events`: a stream of server-sent events. `/api/v2/changes`: the kept changes as a document.
+//! `/api/v2/events`: a stream of server-sent events. `/api/v2/changes`: the retained changes as one
+//! JSON response.
 
 use std::collections::BTreeSet;
 

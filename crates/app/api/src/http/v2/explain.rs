@@ -1,4 +1,4 @@
-//! `/api/v2/explain/SUBJECT`: collects the documents of this agent, and explains the subject from them.
+//! `/api/v2/explain/SUBJECT`: collects this agent's state, and explains the subject from it.
 
 use std::time::Duration;
 
@@ -21,11 +21,12 @@ use crate::{
     schema::{Instance, encode},
 };
 
-/// Longest wait for the end of another explanation.
+/// Longest wait for a permit while other explanations are running.
 const TURN_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl RequestHandler {
-    /// Answers a request for an explanation. Like `/api/v2/local`, it is not open to pages of other origins.
+    /// Handles a request for an explanation. Like `/api/v2/local`, it is not open to pages of other
+    /// origins.
     pub(super) async fn explain(&self, subject: String, head: &Parts) -> Outcome {
         let turn = self.explanations.clone().acquire_owned();
         let Ok(Ok(permit)) = tokio::time::timeout(TURN_TIMEOUT, turn).await else {
@@ -36,7 +37,7 @@ impl RequestHandler {
         let client = head.extensions.get::<ClientAddresses>().copied();
         let api_port = client.map_or(0, |client| client.local.port());
         let audience = api.access.audience(head);
-        // A task of its own keeps the permit until the work is done, even if the client disconnects.
+        // A separate task keeps the permit until the work is done, even if the client disconnects.
         let explaining = sys::task::spawn(async move {
             let (_permit, sources) = (permit, (api.clone(), documents.clone()));
             let mut world =

@@ -20,7 +20,7 @@ use crate::{
     schema::{History, encode},
 };
 
-/// Answers a request for the history of the cluster or of a service.
+/// Handles a request for the history of the cluster or of a service.
 pub(super) async fn handle(api: &Api, head: &Parts) -> Outcome {
     let query = Query::of(head, &["service", "since"])?;
     let within = query.duration("since", LIFESPAN, "a duration such as 2h, up to 24h")?;

@@ -1,9 +1,10 @@
 //! `/api/v2/hosts`: all known hosts and their state.
 //!
-//! Gossip lists the members that are alive or suspected, and the catalog those that have died or left. Records may also
-//! name hosts that this agent knows in neither way.
+//! Gossip lists the members that are alive or suspected, and the catalog those that have died or
+//! left. Records may also name hosts that this agent knows in neither way.
 //!
-//! Once such a host has no live instance, it is `left` if all were withdrawn, and `dead` if a tombstone was inferred.
+//! Once such a host has no live instance, it is `left` if all its instances were withdrawn, and
+//! `dead` if a tombstone was inferred.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -31,21 +32,22 @@ pub struct Hosts {
 /// The hosts at one point in time.
 #[derive(Debug)]
 pub(super) struct HostsDocument {
-    /// Number of the snapshot among all publications; the version of `list` counts only changes that matter to readers.
+    /// Version of the catalog snapshot, which counts every publication. The version in `list`
+    /// counts only changes that matter to clients.
     publication: u64,
-    /// The members from which it was made.
+    /// The gossip members from which the list was built.
     members: Arc<Vec<Member>>,
     pub(super) list: schema::Hosts,
 }
 
-/// The facts of a host that do not follow from the changes of instances.
+/// The attributes of a host that clients cannot derive from instance changes.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Presence<'a> {
     name: &'a str,
     state: &'a HostState,
     address: Option<&'a str>,
     last_heard: Option<&'a str>,
-    /// An upgrade changes nothing else, since the host stays alive.
+    /// Included because an upgrade changes nothing else: the host stays alive.
     version: Version<'a>,
     fingerprint: &'a str,
 }
@@ -57,7 +59,7 @@ impl HostsDocument {
             name: &host.name,
             state: &host.state,
             address: host.address.as_deref(),
-            // That of a suspect is computed anew for each document, and varies slightly.
+            // Ignore it for a suspect host, where it is recomputed each time and varies slightly.
             last_heard: host
                 .last_heard
                 .as_deref()
@@ -129,7 +131,8 @@ fn list(snapshot: &Snapshot, members: &[Member], previous: &[Host]) -> schema::H
     let hosts = names.into_iter().map(|name| {
         let member = members.get(name).copied();
         let mut host = host(name, member, snapshot);
-        // Gossip has dropped the member, and the catalog will know the reason in a moment. Until then nothing changes.
+        // Gossip has dropped the member, and the catalog will learn why in a moment. Until then,
+        // keep the previous state.
         if member.is_none()
             && snapshot.members.contains_key(name)
             && let Some(before) = previous.iter().find(|host| host.name == name)
@@ -218,7 +221,7 @@ fn state_of_records(records: Option<&HostRecords>) -> HostState {
     match records {
         // Other hosts announce its instances.
         Some(records) if records.live().next().is_some() => HostState::Alive,
-        // All its tombstones were written, none is derived.
+        // All its tombstones were announced explicitly; none was inferred.
         Some(records) if records.written().count() == records.services().len() => HostState::Left,
         _ => HostState::Dead,
     }

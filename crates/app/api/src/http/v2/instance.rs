@@ -17,7 +17,8 @@ use crate::{
     schema::{Instance, InstanceDetail, InstanceRoute, RouteObstacle, encode},
 };
 
-/// Answers a request for an instance. It has no entity tag: the result of a health check differs each time.
+/// Handles a request for an instance. The response has no entity tag: the result of a health check
+/// differs each time.
 pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) -> Outcome {
     let view = api.views_rx.borrow().clone();
     let dead = view.catalog.departed.get(hostname);
@@ -55,7 +56,8 @@ pub(super) async fn handle(api: &Api, hostname: &str, id: &str, head: &Parts) ->
 }
 
 fn called_ports(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet<u16> {
-    // The addresses of any other instance may be those of a container that runs here.
+    // The address of a remote or removed instance may now belong to a different container on this
+    // host.
     if *service.hostname != *view.catalog.hostname || service.is_tombstone() {
         return BTreeSet::new();
     }
@@ -69,7 +71,8 @@ fn called_ports(service: &Service, view: &View, proxy: &PlaneStatus) -> BTreeSet
     called.map(|address| address.port()).collect()
 }
 
-/// Returns why a port does not lead to an instance, as an identifier and as a sentence; `None` if it does.
+/// Returns why a port is not routed to an instance, as an identifier and as a sentence; `None` if
+/// it is routed.
 fn why_unrouted(service: &Service, port: u16, routes: &Routes) -> Option<(RouteObstacle, String)> {
     let is_instance = |hostname: &str, id: &str| hostname == service.hostname && id == service.id;
     let is_endpoint = |endpoint: &Endpoint| is_instance(&endpoint.hostname, &endpoint.id);

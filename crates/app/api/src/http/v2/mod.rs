@@ -1,12 +1,14 @@
-//! `/api/v2`: documents and events in a format of this project. Contract: keys are added, never changed; `crate::schema`
-//! has their types.
+//! `/api/v2`: responses and events in this project's own format. Keys may be added, but never
+//! changed; `crate::schema` has the types.
 //!
-//! - `admissions`, `hosts`, `instance`, `overview`: the documents, apart from those in `super::service_documents`
+//! - `admissions`, `hosts`, `instance`, `overview`: the responses, apart from those in
+//!   `super::service_documents`
 //! - `event_log`: journals of events, and their clients
-//! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and traffic
+//! - `events`: server-sent events; `poller`: produces those about hosts, the agent's status and
+//!   traffic
 //! - `explain`: why a service is routed or not
-//! - `names`: the service and the container of a name
-//! - `history`: events of the last day on all hosts; `traffic`: their calls
+//! - `names`: looks up a name as a service and as a container
+//! - `history`: events of the last day on all hosts; `traffic`: their traffic statistics
 //! - `wait`: waits until all hosts route to instances
 
 pub(super) mod admissions;
@@ -72,7 +74,7 @@ pub(super) enum V2Endpoint {
     Hosts,
     /// The homes of services with data.
     Homes,
-    /// The traces of a project's data on all hosts, by its name.
+    /// The containers and data of the named project on all hosts.
     Inventories(String),
     /// The services of a project, compared with its last deploy.
     DeployStatus(String),
@@ -98,7 +100,7 @@ pub(super) enum V2Endpoint {
     History,
     /// Calls to the services over all hosts.
     Traffic,
-    /// Waits until instances are routed on all hosts, or on none. Has the name of a service, or an ID.
+    /// Waits until instances are routed on all hosts, or on none. Holds a service name or an ID.
     Wait(String),
     /// Why a service, an instance or a port is routed or not.
     Explain(String),
@@ -146,7 +148,7 @@ pub(super) fn resolve(
 }
 
 impl RequestHandler {
-    /// Answers a read request below `/api/v2/`.
+    /// Handles a read request below `/api/v2/`.
     pub(super) async fn handle_v2(&self, v2_endpoint: V2Endpoint, head: &Parts) -> Outcome {
         match v2_endpoint {
             V2Endpoint::OpenApi => Ok(json_with_etag(OPENAPI.text(), head)),
@@ -168,7 +170,7 @@ impl RequestHandler {
             ))),
             V2Endpoint::Engine => Ok(uncached_json(encode(&inventories::engine(&self.api).await))),
             V2Endpoint::Admissions => {
-                // Other parameters have always been ignored.
+                // Unknown parameters are ignored here, for backward compatibility.
                 let document = match head.uri.query() {
                     Some("lists=false") => admissions::without_lists(&self.api),
                     _ => admissions::document(&self.api),
@@ -178,7 +180,7 @@ impl RequestHandler {
             V2Endpoint::Routes => Ok(self.routes(head)),
             // Not open to pages of other origins: it contains responses of services.
             V2Endpoint::Local => {
-                // Other parameters have always been ignored.
+                // Unknown parameters are ignored here, for backward compatibility.
                 if head.uri.query() == Some("probe=true") {
                     self.api.local.calls.probe().await;
                 }
@@ -206,8 +208,9 @@ impl RequestHandler {
         }
     }
 
-    /// Entity tag of a document made from a snapshot. It contains the snapshot's publication number, not its change
-    /// count: a refresh alters timestamps in documents without counting as a change.
+    /// Returns the entity tag of a response built from a snapshot. It contains the snapshot's
+    /// version, not its change count: a refresh alters timestamps in the response without counting
+    /// as a change.
     fn tag(&self, documents: &CachedDocuments) -> String {
         let epoch = &self.api.event_log.epoch;
         let (catalog, routes) = documents.version();
@@ -225,7 +228,7 @@ impl RequestHandler {
         Ok(self.cached_document(DocumentKind::Summaries, head).await)
     }
 
-    /// Returns a document about the whole catalog.
+    /// Responds with a cached body that covers the whole catalog, or with `304 Not Modified`.
     async fn cached_document(&self, kind: DocumentKind, head: &Parts) -> Response {
         let tag = self.tag(&self.document_cache.latest());
         if response::has_matching_etag(head, &tag) {
@@ -283,12 +286,13 @@ impl RequestHandler {
     }
 }
 
-/// A document that differs each time.
+/// Returns a JSON response without an entity tag, for content that differs each time.
 fn uncached_json(content: impl Into<Body>) -> Response {
     response::no_cache(json(content))
 }
 
-/// Adds an entity tag from a hash of the content, for small documents and those that depend on more than a snapshot.
+/// Returns a JSON response whose entity tag is a hash of the content. For small bodies, and those
+/// that depend on more than a snapshot.
 fn json_with_etag(content: impl Into<Bytes>, head: &Parts) -> Response {
     let content: Bytes = content.into();
     let tag = format!("\"{:016x}\"", sys::fnv1a(content.iter().copied()));

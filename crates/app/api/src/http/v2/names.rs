@@ -1,7 +1,8 @@
-//! `/api/v2/names/NAME`: whether a name is that of a service, of a container of this host, or of both.
+//! `/api/v2/names/NAME`: whether a name is that of a service, of a container of this host, or of
+//! both.
 //!
-//! Records do not have the names of containers. The engine is asked each time, as a name passes to a new container at
-//! each deploy.
+//! Catalog records do not store container names. The Docker daemon is asked each time, as a name
+//! passes to a new container at each deploy.
 
 use std::time::Duration;
 
@@ -19,7 +20,8 @@ use crate::{
 
 /// Timeout for the list of containers.
 const LISTING_TIMEOUT: Duration = Duration::from_secs(3);
-/// The same for the name of a service, whose commands must not wait for an engine that hangs.
+/// Shorter listing timeout if the name is that of a service, whose commands must not wait for a
+/// hung Docker daemon.
 const SERVICE_LISTING_TIMEOUT: Duration = Duration::from_millis(500);
 
 impl RequestHandler {
@@ -61,13 +63,13 @@ impl RequestHandler {
         })))
     }
 
-    /// Returns the job of `docker compose run` with this ID, if the engine lists one.
+    /// Returns the one-off container of `docker compose run` with this ID, if Docker lists one.
     pub(in crate::http) async fn one_off(&self, id: &str) -> Option<ContainerDiagnosis> {
         let mut containers = self.containers(LISTING_TIMEOUT).await.ok()?.into_iter();
         containers.find(|container| container.is_one_off && container.id == id)
     }
 
-    /// Lists the containers of this host; none if the agent follows no engine.
+    /// Lists the containers of this host; none if Docker is not a discovery source.
     async fn containers(&self, within: Duration) -> Result<Vec<ContainerDiagnosis>, String> {
         let has_source = self
             .api
@@ -78,7 +80,7 @@ impl RequestHandler {
             return Ok(Vec::new());
         };
         let until = Instant::now() + within;
-        // Explanations and names share one limit of requests to the engine.
+        // Explanations and name lookups share one limit on concurrent Docker requests.
         let turn = timeout(within, self.explanations.acquire()).await;
         let _permit = turn.map_err(|_| "too many requests at once")?;
         let within = until.saturating_duration_since(Instant::now());

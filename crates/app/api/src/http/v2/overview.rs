@@ -13,7 +13,8 @@ use crate::{
 };
 use problem::Severity;
 
-/// Returns the status of the agent. All clients get the same, as they share its events.
+/// Returns the agent's status. It is redacted for every client, because all clients share the same
+/// status events.
 pub(super) fn status(api: &Api) -> AgentStatus {
     let awaited = api.ready_rx.borrow().clone();
     let problems = api.local.problems_for(Audience::Anonymous);
@@ -29,7 +30,7 @@ pub(super) fn status(api: &Api) -> AgentStatus {
     }
 }
 
-/// Returns the document.
+/// Builds the `/api/v2/overview` response.
 pub(super) fn document(api: &Api, snapshot: &Snapshot, totals: &Totals) -> Overview {
     Overview {
         agent_version: AGENT_VERSION.to_owned(),

@@ -12,7 +12,7 @@ use crate::{
     schema::{AgentEvent, Traffic, TrafficPort, encode},
 };
 
-/// Interval of the comments by which clients can detect a dead connection.
+/// Interval between the SSE comment lines by which clients can detect a dead connection.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(15);
 /// Shortest interval between two `hosts` events.
 const HOSTS_INTERVAL_MIN: Duration = Duration::from_millis(250);
@@ -24,12 +24,13 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const REPEAT_INTERVAL: Duration = Duration::from_secs(5);
 /// Shortest interval between two `traffic` events.
 const TRAFFIC_INTERVAL_MIN: Duration = Duration::from_secs(2);
-/// To read the figures of a large data plane takes time: the interval is at least this many times as long.
+/// Collecting the statistics of a large data plane takes time. The interval between `traffic`
+/// events is at least this multiple of that time.
 const TRAFFIC_INTERVAL_FACTOR: u32 = 10;
-/// Average rate of `traffic` events, which have about 300 bytes for each endpoint.
+/// Maximum average data rate of `traffic` events, which have about 300 bytes per endpoint.
 const TRAFFIC_BYTES_PER_SECOND_MAX: f64 = 30_000.0;
 
-/// Publishes the events without end.
+/// Publishes the state events forever.
 pub async fn run(api: Api) {
     let api = &api;
     tokio::join!(heartbeat(api), hosts(api), agent(api), traffic(api));
@@ -67,7 +68,7 @@ async fn agent(api: &Api) {
     let (mut published, mut repeat_at) = (None, Instant::now());
     loop {
         api.event_log.subscribed(Topic::Agent).await;
-        // With the number of clients, so that the status is repeated for a new one.
+        // Include the number of clients, so that the status is republished for a new client.
         let current = (*api.event_log.clients_tx.borrow(), overview::status(api));
         if published.as_ref() != Some(&current) || repeat_at <= Instant::now() {
             let (now, status) = (SystemTime::now().into(), current.1.clone());

@@ -23,7 +23,7 @@ impl RequestHandler {
         let index = WINDOWS.iter().position(|(name, _)| *name == window);
         let index = index.ok_or_else(|| invalid("window", window, "10s, 1m, 10m or 1h"))?;
         let question = Question::new(WINDOWS[index].1, query.get("service").map(str::to_owned));
-        // The summary of one service is not shared.
+        // A summary for a single service is not cached.
         let unshared = Mutex::default();
         let slot = question.service.as_ref().map(|_| &unshared);
         let mut latest = slot.unwrap_or(&self.summaries[index]).lock().await;

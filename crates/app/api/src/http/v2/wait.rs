@@ -1,7 +1,8 @@
-//! `/api/v2/wait`: answers once instances are healthy and every host routes to them, or once no host does.
+//! `/api/v2/wait`: responds once instances are healthy and every host routes to them, or once no
+//! host does.
 //!
-//! This agent first waits until its own catalog meets the condition, and then asks all agents for confirmations. It starts
-//! again if the condition is no longer met meanwhile.
+//! This agent first waits until its own catalog meets the condition, and then asks all agents for
+//! confirmations. It starts again if the condition is no longer met meanwhile.
 
 use std::{sync::Arc, time::Duration};
 
@@ -30,7 +31,7 @@ use crate::{
     schema::{ConfirmedHost, Instance, WaitOutcome, Waited, WaitedInstance, encode},
 };
 
-/// Timeout without a parameter, and the longest one.
+/// Default and maximum of the `timeout` parameter.
 const TIMEOUT: Duration = Duration::from_secs(60);
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 /// Maximum number of instances in one wait.
@@ -39,12 +40,12 @@ const INSTANCES_MAX: usize = 256;
 /// Expected state of instances.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct Condition {
-    /// Name of a service, or an ID or its beginning.
+    /// A service name, or an instance ID or a prefix of one.
     subject: String,
     version: Option<String>,
-    /// Number of healthy instances.
+    /// Required number of healthy instances.
     count: usize,
-    /// Wait until no host routes to any of them.
+    /// Whether to wait until no host routes to any of the instances.
     is_gone: bool,
 }
 
@@ -53,14 +54,14 @@ struct Condition {
 enum Progress {
     /// The condition is met by these instances.
     Met(Vec<InstanceKey>),
-    /// It is not met yet.
+    /// The condition is not met yet.
     Pending,
-    /// There has never been such an instance, so none can go.
+    /// No such instance is known, so there is none whose removal could be awaited.
     Unknown,
 }
 
 impl Condition {
-    /// Returns the condition of a request, and its timeout.
+    /// Parses the condition and the timeout of a request.
     fn of(subject: String, query: &Query) -> Outcome<(Self, Duration)> {
         let number = |text: &str| {
             let count = text.parse().ok();
@@ -98,7 +99,8 @@ impl Condition {
             if expected.is_empty() {
                 return Progress::Unknown;
             }
-            // The status decides, as on the other hosts: an instance that is left out of a route can get it at any time.
+            // Go by the status, as the other hosts do: an instance that is excluded from a route
+            // may rejoin it at any time.
             if expected.iter().any(|record| record.is_alive()) {
                 return Progress::Pending;
             }
@@ -108,7 +110,7 @@ impl Condition {
                 return Progress::Pending;
             }
         }
-        // The newest matter: the hosts have known the others for a long time.
+        // Keep the newest instances: the hosts have known the others for a long time.
         expected.sort_by_key(|record| std::cmp::Reverse(record.updated));
         expected.truncate(INSTANCES_MAX);
         let keys = expected.into_iter();
@@ -137,7 +139,8 @@ fn exclusion<'a>(routes: &'a Routes, service: &Service) -> Option<&'a Exclusion>
     excluded.find(|other| other.id == service.id && other.hostname == service.hostname)
 }
 
-/// Returns the host and ID of each backup that gets no traffic. It meets a condition, so that it can be deployed.
+/// Returns the host and ID of each backup that gets no traffic. Such a backup still satisfies a
+/// wait, so that it can be deployed.
 fn standby(routes: &Routes) -> Vec<(&String, &String)> {
     let numbered = routes.by_port.iter().chain(routes.udp.iter());
     let named = routes.named.values().flat_map(|service| &service.ports);
@@ -149,7 +152,7 @@ fn standby(routes: &Routes) -> Vec<(&String, &String)> {
     Vec::from_iter(endpoints.map(|endpoint| (&endpoint.hostname, &endpoint.id)))
 }
 
-/// Answers a request to wait.
+/// Handles a wait request.
 pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> Outcome {
     let query = Query::of(head, &["version", "count", "gone", "timeout"])?;
     let (condition, within) = Condition::of(subject, &query)?;
@@ -161,8 +164,8 @@ pub(super) async fn handle(api: &Api, subject: String, head: &Parts) -> Outcome 
     Ok(uncached_json(document))
 }
 
-/// Waits until the condition is met and all hosts have answered, or until `until`. Returns the answers of the hosts, if
-/// the condition is met.
+/// Waits until the condition is met and all hosts have responded, or until `until`. Returns the
+/// hosts' confirmations, if the condition is met.
 async fn wait(api: &Api, condition: &Condition, until: Instant) -> Option<Applied> {
     let mut views_rx = api.views_rx.clone();
     loop {
@@ -187,7 +190,7 @@ async fn wait(api: &Api, condition: &Condition, until: Instant) -> Option<Applie
                 }
             }
         };
-        // Fails if the time is over, or the agent stops.
+        // Fails on timeout, or if the agent stops.
         changed.ok()?.ok()?;
     }
 }

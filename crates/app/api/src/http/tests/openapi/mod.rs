@@ -47,7 +47,7 @@ fn openapi_file_is_generated_from_the_types() {
     expect_test::expect_file!["../../v2/openapi.json"].assert_eq(&(printed(&document, "") + "\n"));
 }
 
-/// Removes what concerns only readers in Rust, and the line breaks of comments.
+/// Removes keys that matter only to Rust deserialisers, and line breaks from descriptions.
 fn simplify(schema: &mut Schema) {
     schema.remove("default");
     schema.remove("readOnly");
