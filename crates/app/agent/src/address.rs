@@ -103,8 +103,8 @@ impl Agent {
                     candidate = None;
                     continue;
                 }
-                // An address often disappears for a moment only, so a new one has to be chosen in two checks in a
-                // row.
+                // An address often disappears only briefly, so switch only if two consecutive
+                // checks choose the same new one.
                 if candidate.replace(chosen.ip) != Some(chosen.ip) {
                     continue;
                 }

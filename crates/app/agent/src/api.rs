@@ -1,7 +1,7 @@
-//! Start-up of the HTTP API and the web page, with their access rules.
+//! Start-up of the HTTP API and the web UI, with their access rules.
 //!
-//! The agent runs without its API if the port is busy, and retries to bind it. If the gossip port is busy, the agent
-//! exits, so that its supervisor sees the fault.
+//! If the API port is busy, the agent runs without its API and keeps trying to bind it. If the
+//! gossip port is busy, the agent exits, so that its supervisor sees the failure.
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -60,8 +60,8 @@ pub(super) struct ApiInputs {
 }
 
 impl Agent {
-    /// Publishes the parts that `/ready` waits for: the steps of the start, a data plane that does not apply new
-    /// routes, a stale catalog, and a cluster that keeps this host out.
+    /// Publishes what `/ready` is waiting for: pending start-up steps, a data plane that does not
+    /// apply new routes, a stale catalog, or a cluster that rejects this host.
     pub(super) fn start_readiness(
         &self,
         views_rx: &watch::Receiver<Arc<View>>,
@@ -199,7 +199,8 @@ impl Agent {
                 Some(tokens_rx)
             }
         };
-        // Hosts that were set up by settings stay open, as scripts may rely on that.
+        // Close the API to public addresses only with a stored join line. Hosts configured through
+        // settings stay open, as scripts may rely on that.
         Access::new(tokens_rx, api.token_reads, api.names.clone())
             .with_closed_to_public(self.config.has_stored_line)
     }
@@ -226,7 +227,8 @@ impl Agent {
             let mut listeners = vec![listener];
             match TcpListener::bind(entrance).await {
                 Ok(listener) => listeners.push(listener),
-                // As expected if the first listener has all addresses. Otherwise the data planes are refused, and report that.
+                // Expected if the first listener is bound to all addresses. Otherwise connections
+                // from the data planes are refused, and they report that.
                 Err(error) => debug!(%entrance, %error, "no second listener of the API"),
             }
             let beacon = api_beacon::publish(address);
@@ -245,7 +247,8 @@ impl Agent {
     }
 }
 
-/// URL of the page. If the API is bound to all addresses, the URL has the advertised one where it listens there.
+/// Returns the web UI's URL. If the API is bound to all addresses, the URL uses the advertised one,
+/// provided that the API listens on it.
 fn page_url(bound: SocketAddr, advertised: IpAddr, is_encrypted: bool) -> String {
     let ip = reachable_ip(bound.ip(), advertised);
     let scheme = if is_encrypted { "https" } else { "http" };

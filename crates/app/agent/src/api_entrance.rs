@@ -1,7 +1,8 @@
-//! Views for the data planes, in which routes and tunnels to this agent's API lead to its [entrance](net::api_entrance).
-//! DNS and the API's own documents keep the announced address.
+//! Views for the data planes, in which routes and tunnels to this agent's API point to a [separate
+//! loopback address](net::api_entrance). DNS and the API's own responses keep the announced
+//! address.
 //!
-//! So a client of a data plane never looks local to the API.
+//! This ensures that a client of a data plane never looks local to the API.
 
 use std::{net::SocketAddr, sync::Arc};
 
@@ -26,7 +27,7 @@ impl Agent {
         let first = View::empty(&self.config.node_name, &self.config.cluster_name);
         let (diverted_tx, diverted_rx) = watch::channel(Arc::new(first));
         self.spawn(async move {
-            // Views share their routes until these change.
+            // Successive views share one `Arc` of routes, so rewrite them only when it changes.
             let (mut seen, mut routes) = (Arc::default(), Arc::default());
             views_rx.mark_changed();
             while views_rx.changed().await.is_ok() {
@@ -43,10 +44,11 @@ impl Agent {
     }
 }
 
-/// Returns the routes with the entrance in place of every address of the API.
+/// Returns the routes with every address of the API replaced by the loopback address for data
+/// planes.
 fn diverted(routes: &Routes, entrance: ApiEntrance) -> Routes {
     let is_api = entrance.api_test(routes.host);
-    // Such an address belongs to a container, whatever it looks like.
+    // An address inside a container's network namespace is never the API's, whatever it looks like.
     let namespaces = &routes.tunnels.namespaces;
     let is_api = |to: SocketAddr| is_api(to) && !namespaces.contains_key(&to.ip());
     let mut diverted = routes.clone();

@@ -1,4 +1,4 @@
-//! Start-up of the answers to other agents about this host's problems and releases.
+//! Start-up of the handler for other agents' queries about this host's problems and releases.
 
 use std::sync::Arc;
 

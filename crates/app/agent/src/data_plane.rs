@@ -28,7 +28,8 @@ use tracing::info;
 
 use super::Agent;
 
-/// Directory of the socket for stand-ins, below the state directory. Their containers have its path, so it must not change.
+/// Directory of the socket for stand-ins, below the state directory. Existing stand-in containers
+/// refer to this path, so it must not change.
 pub(super) const STAND_INS: &str = "stand-ins";
 
 impl Agent {
@@ -58,7 +59,8 @@ impl Agent {
         }
         let stand_ins = state_directory.map(|directory| directory.join(STAND_INS));
         if let Some(directory) = &stand_ins {
-            // The proxy may start later, and reports a failure. The engine would create the directory for root.
+            // Create the directory now, or Docker would create it owned by root. Errors are left to
+            // the proxy, which may start later and reports them.
             let _ = std::fs::create_dir(directory);
         }
         if self.has_builtin() {
@@ -91,7 +93,8 @@ impl Agent {
         )
     }
 
-    /// Starts the data planes of this kind other than the built-in proxy, and returns the address that all serve.
+    /// Starts the data plane of this kind, except for the built-in proxy, and returns the address
+    /// on which services are served.
     fn start_planes(&self, kind: Kind, planes: &Planes) -> IpAddr {
         let config = &self.config;
         let of_envoy = (config.envoy.bind_ip).filter(|_| kind == Kind::Envoy);
@@ -112,7 +115,8 @@ impl Agent {
         bind
     }
 
-    /// Whether this host needs the built-in proxy. Without a data plane, it does for the tunnels of other hosts.
+    /// Whether this host needs the built-in proxy. Even without a data plane, a host with gossip
+    /// keys needs it to accept tunnels from other hosts.
     fn has_builtin(&self) -> bool {
         self.config.proxy != Kind::None || self.config.gossip_security.keys != GossipKeys::None
     }
@@ -198,8 +202,8 @@ impl Agent {
         plane
     }
 
-    /// Ends the data planes of a predecessor with other settings, which serve this host until routing begins. Cancels
-    /// `proxy_ready` when the new ones serve.
+    /// Takes over from the data planes of a previous agent with other settings, which serve this
+    /// host until routing begins. Cancels `proxy_ready` once the new ones serve.
     fn start_succession(
         &self,
         planes: Planes,
@@ -229,8 +233,8 @@ impl Agent {
         self.spawn(succession.run(predecessor));
     }
 
-    /// Like [`bind_ip`], but does not add the address of a seed: with that address on this host, too, the seed would
-    /// be unreachable from here.
+    /// Returns the address on which to serve services, adding it to this host if necessary. Never
+    /// adds a seed's address, which would make the seed unreachable from here.
     fn bind(&self, wanted: IpAddr, plane: &str) -> IpAddr {
         let wanted = self.config.substitute_for(wanted).unwrap_or(wanted);
         let mut seeds = self.config.seeds.iter();
@@ -254,7 +258,8 @@ impl Agent {
         bind
     }
 
-    /// Publishes the address of the services and what the proxy can do there, on which the routes depend.
+    /// Publishes the services' bind address and the interception methods available on it. The
+    /// routes depend on both.
     fn publish_bind(&self, bind: IpAddr) {
         self.host_tx.send_modify(|host| {
             host.bind = Some(bind);

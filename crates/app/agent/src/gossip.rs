@@ -26,24 +26,25 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Agent, address, host_keys::HostKeys, startup_log, stored_state::StoredState};
 
-/// Maximum number of connections of other agents that wait for their task. Gossip admits no more at a time.
+/// Capacity of the queue of incoming connections from other agents. Gossip admits no more at a
+/// time.
 const APP_CONNECTIONS_MAX: usize = 256;
 
-/// Running gossip, before the writer receives its events.
+/// The running gossip node, before its events are handed to the catalog writer.
 pub(super) struct Gossip {
     pub(super) handle: memberlist::Handle,
     pub(super) events_rx: mpsc::Receiver<memberlist::Event>,
     pub(super) awake: Arc<SuspendDetector>,
-    /// Whether this machine is a copy of a home.
+    /// This host's name and address, and whether the machine is a clone of a home host.
     pub(super) namesake: Namesake,
-    /// Answers questions of other agents.
+    /// Responds to queries from other agents.
     pub(super) responder: Arc<QueryResponder>,
     /// The keys, if this agent was started with a join token.
     pub(super) keys: Option<Arc<KeyStore>>,
 }
 
 impl Agent {
-    /// Returns gossip, and the guests that connect to this host.
+    /// Starts gossip. Also returns the receiver of guests that connect to this host.
     pub(super) async fn start_gossip(
         &self,
         advertised: &Advertised,
@@ -77,7 +78,8 @@ impl Agent {
         startup_log::log_gossip(advertised, &handle);
         let namesake = self.start_copy_test(&handle, &responder, stored).await;
         if namesake.is_copy {
-            // Members may have its address as a seed.
+            // Stay out of gossip even if members contact this clone, whose address may be among
+            // their seeds.
             handle.set_detached(true).await;
         } else {
             self.start_known_members(&handle, stored).await;
@@ -112,7 +114,8 @@ impl Agent {
         Ok((gossip, guests_rx))
     }
 
-    /// Looks for the members of the previous agent, and stores the present ones.
+    /// Tries to reconnect to the members that the previous agent process knew, and keeps the stored
+    /// member list up to date.
     async fn start_known_members(&self, handle: &memberlist::Handle, stored: &StoredState) {
         if stored.members.is_same_host {
             handle.add_lost(stored.members.lost()).await;
@@ -177,8 +180,8 @@ impl Agent {
         })
     }
 
-    /// Starts the tests of this host's address, and the fetching of changes while it fails them. Returns whether the catalog is
-    /// current.
+    /// Starts probing whether other hosts can reach this one, and fetching changes from them while
+    /// they cannot. Returns a channel that tells whether the catalog is current.
     pub(super) fn start_attachment(
         &self,
         gossip: &memberlist::Handle,
@@ -226,7 +229,7 @@ impl Agent {
         let timeout_tx = commands_tx.clone();
         self.spawn(async move {
             tokio::time::sleep(JOIN_WITHIN).await;
-            // The writer ignores the second report.
+            // Proceed as joined after the timeout. The writer ignores a second `Joined`.
             let _ = timeout_tx.send(WriterCommand::Joined).await;
         });
         let handle = gossip.clone();

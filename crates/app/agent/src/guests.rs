@@ -11,7 +11,7 @@ use traffic::HostTraffic;
 use super::Agent;
 
 impl Agent {
-    /// Only an agent with a join line knows guests.
+    /// Starts the server for guests, if this agent has a join line.
     pub(super) fn start_guests(
         &self,
         keys: Option<Arc<KeyStore>>,

@@ -1,4 +1,4 @@
-//! Start-up of the history: the recorder, and the answers to other agents.
+//! Start-up of the history: the recorder, and the handler for other agents' queries.
 
 use std::sync::Arc;
 
@@ -18,7 +18,7 @@ use tokio::sync::watch;
 use super::{Agent, gossip::Gossip};
 
 impl Agent {
-    /// Records events from the time at which routing begins, and answers the questions of other agents about them.
+    /// Records events once routing begins, and responds to other agents' queries about them.
     pub(super) async fn start_history(
         &self,
         directory: StateDirectory,

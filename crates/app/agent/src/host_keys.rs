@@ -33,19 +33,21 @@ use tokio::{
 
 use super::Agent;
 
-/// Time between two looks for guests whose time is over. The proxy refuses them by itself, but keeps their targets until then.
+/// Interval between checks for expired guests. The proxy rejects them by itself, but keeps their
+/// targets until this check.
 const EXPIRY_INTERVAL: Duration = Duration::from_secs(60);
 
 /// The keys of a host that has a gossip key.
 pub(super) struct HostKeys {
-    /// The host with its key pair.
+    /// This host's identity, including its key pair.
     pub(super) own: OwnHost,
     /// The gossip keys, if this agent was started with a join token.
     pub(super) store: Option<Arc<KeyStore>>,
 }
 
 impl Agent {
-    /// Loads the keys, and gives the pair to the proxy. Without a gossip key, no peer could trust a pair, so there is none.
+    /// Loads the keys, and passes the host's key pair to the proxy. Returns `None` without a gossip
+    /// key, since no peer could then trust a key pair.
     pub(super) async fn open_keys(
         &self,
         directory: StateDirectory,
@@ -86,7 +88,7 @@ impl Agent {
         let (mut trust_rx, host_tx) = (store.subscribe(), self.host_tx.clone());
         publish_trust(&trust_rx.borrow_and_update(), &host_tx);
         self.spawn(async move {
-            // The store has the sender.
+            // The loop ends when the key store, which owns the sender, is dropped.
             while !matches!(
                 timeout(EXPIRY_INTERVAL, trust_rx.changed()).await,
                 Ok(Err(_))
@@ -96,7 +98,7 @@ impl Agent {
         });
     }
 
-    /// Follows changes of the keys, and answers other agents about them.
+    /// Watches for key changes, and responds to other agents' requests about the keys.
     pub(super) fn start_keys(
         &self,
         keys: &HostKeys,

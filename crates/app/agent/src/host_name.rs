@@ -1,4 +1,4 @@
-//! Watch on the name of the host, which DHCP or cloud-init may set after the agent has started.
+//! Watches the host name, which DHCP or cloud-init may set after the agent has started.
 
 use std::time::Duration;
 
@@ -6,10 +6,11 @@ use config::Config;
 use tracing::info;
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Names of a host without a name, as after the loss of a DHCP lease.
+/// Host names that mean "no name set", as after the loss of a DHCP lease.
 const PLACEHOLDERS: [&str; 3] = ["localhost", "localhost.localdomain", "(none)"];
 
-/// Waits until a new host name gives a valid configuration with another node name than `name`, and returns it.
+/// Waits until a changed host name yields a valid configuration whose node name differs from
+/// `name`, and returns that configuration.
 pub(super) async fn renamed(name: String, resolve: impl Fn() -> Option<Config>) -> Config {
     let mut seen = name.clone();
     loop {

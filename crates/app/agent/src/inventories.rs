@@ -1,4 +1,4 @@
-//! Start-up of the answers to other agents about the data in this host's engine.
+//! Start-up of the handler for other agents' queries about the data in this host's Docker daemon.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
 //! The agent's side of `sidecar join`, and of `sidecar invite` on a host without a key.
 //!
-//! A command changes one thing, the stored join line, and only after the line's cluster has admitted this host. The agent then
-//! starts anew in its process, as it would with that line in its settings. Its data plane goes on meanwhile.
+//! A command changes one thing, the stored join line, and only after the line's cluster has
+//! admitted this host. The agent then restarts within its process, as if that line were in its
+//! settings. Its data plane keeps running meanwhile.
 
 use std::{
     collections::BTreeMap,
@@ -45,12 +46,12 @@ use tracing::info;
 
 use super::{Agent, host_keys::host_settings};
 
-/// Part of the agent in problems.
+/// The `part` (component name) of the problems that this module reports.
 const PART: &str = "join";
 /// Maximum number of hosts that a message names.
 const NAMED_MAX: usize = 4;
 
-/// Receiver of the commands. It takes one at a time.
+/// Receives join requests and handles one at a time.
 pub(super) struct JoinCommands {
     requests_rx: mpsc::Receiver<JoinRequest>,
     gossip: Handle,
@@ -58,19 +59,20 @@ pub(super) struct JoinCommands {
     directory: StateDirectory,
 }
 
-/// A join line that is stored, and not in use yet.
+/// A join line that is stored but not yet in use.
 pub(super) struct NewLine {
-    /// The configuration with it.
+    /// The configuration that results from the new line.
     pub(super) config: Config,
-    /// [`Stop::Restart`] if the host stays with its present members.
+    /// How to stop the running agent: [`Stop::Restart`] if the host stays in its current cluster.
     pub(super) stop: Stop,
 }
 
-/// The result of a command's tests.
+/// The result of validating a join request.
 enum Decision {
-    /// This host is in the cluster of the line already.
+    /// This host is already in the join line's cluster.
     Keep,
-    /// It takes the line. Without an admission, it stays in its cluster or is the first host.
+    /// Store the join line. There is no admission if the host stays in its cluster or is the first
+    /// host.
     Take(JoinToken, Box<NewLine>, Option<Admission>),
 }
 
@@ -90,7 +92,7 @@ impl JoinCommands {
         (commands, requests_tx)
     }
 
-    /// Carries out commands until one has stored a line.
+    /// Handles join requests until one has stored a new join line.
     pub(super) async fn next_line(&mut self, agent: &Agent, flags: &AgentFlags) -> NewLine {
         while let Some(JoinRequest {
             order,
@@ -176,7 +178,8 @@ impl JoinCommands {
         address: Option<IpAddr>,
     ) -> Result<Decision, Problem> {
         let (config, port) = (&agent.config, self.gossip.local_addr().port());
-        // A host that is its own seed advertises that address. Otherwise it needs none: it remembers the hosts that join it.
+        // A host that is its own seed advertises that address. Otherwise it needs no seed: it
+        // remembers the hosts that join it.
         let address =
             address.filter(|ip| *ip != agent.advertised() && bind_address::is_present(*ip));
         let seeds = Vec::from_iter(address.map(|ip| SocketAddr::new(ip, port).to_string()));
@@ -258,7 +261,8 @@ impl JoinCommands {
                 .as_ref()
                 .is_some_and(|keys| keys.require_membership().is_ok());
         let is_own_line = has_its_keys && hosts.has_this_host;
-        // A common key does not make one cluster: a machine image may have it.
+        // A shared key does not prove that this is the same cluster: it may come from a machine
+        // image.
         let is_in_its_cluster = uses_its_keys && (hosts.has_peer || hosts.has_this_host);
         let present = &agent.config.gossip_security;
         let is_line_in_use = present.keys == GossipKeys::Token(token.clone());
@@ -363,14 +367,14 @@ impl JoinCommands {
     }
 }
 
-/// The hosts in a line.
+/// The hosts that a join line lists.
 struct LineHosts {
     seeds: Seeds,
     /// The addresses of other hosts.
     addresses: BTreeMap<SocketAddr, Seed>,
     unresolved: Option<Problem>,
     has_this_host: bool,
-    /// Whether one is another live member.
+    /// Whether one of the hosts is another live member of the current cluster.
     has_peer: bool,
 }
 
@@ -401,7 +405,8 @@ impl LineHosts {
         }
     }
 
-    /// Asks them to admit this host, whose gossip answers the `allowed` networks.
+    /// Asks the join line's hosts to admit this host. `allowed` are the networks from which this
+    /// host accepts gossip.
     async fn apply(&self, candidate: &Candidate, allowed: &[Subnet]) -> Result<Admission, Problem> {
         let is_allowed = |address: &SocketAddr| {
             allowed.is_empty() || allowed.iter().any(|subnet| subnet.contains(address.ip()))

@@ -1,6 +1,6 @@
 //! The result of this host's attempts to join, for readiness, the log and the service manager.
 //!
-//! Only a refusal or an expulsion takes readiness away.
+//! Only a rejection or an expulsion makes the agent not ready.
 
 use std::sync::Arc;
 
@@ -14,19 +14,19 @@ use super::Agent;
 /// Relation of this host to the cluster that its settings name.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum JoinState {
-    /// Other hosts are members.
+    /// The cluster has other members.
     Joined,
-    /// It has had no peer, and its settings name none.
+    /// This host has never had a peer, and its settings name none.
     First,
-    /// It has lost its peers, or its seeds do not answer. They may only be down.
+    /// This host has lost its peers, or its seeds do not respond. They may just be down.
     Alone,
-    /// It has had no peer since its start, and a seed or its inviter does not let it in.
+    /// This host has had no peer since it started, and a seed or its inviter rejects it.
     Refused,
-    /// It knows of its expulsion.
+    /// This host has learned that it was expelled.
     Expelled,
 }
 
-/// The other members of this agent.
+/// Whether this agent has peers, has lost them, or has never had any.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Peers {
     Never,
@@ -48,12 +48,12 @@ impl JoinState {
         }
     }
 
-    /// Whether the cluster keeps this host out.
+    /// Whether the cluster has rejected or expelled this host.
     pub(super) fn is_excluded(self) -> bool {
         matches!(self, Self::Refused | Self::Expelled)
     }
 
-    /// Returns the state for operators.
+    /// Describes the state for the log and the service manager.
     pub(super) fn describe(self) -> &'static str {
         match self {
             Self::Joined => "joined the cluster",
@@ -66,7 +66,7 @@ impl JoinState {
 }
 
 impl Agent {
-    /// Publishes the state, and whether it [is excluded](JoinState::is_excluded).
+    /// Publishes the join state, and whether this host [is excluded](JoinState::is_excluded).
     pub(super) fn start_join_state(
         &self,
         gossip: &Handle,

@@ -81,7 +81,7 @@ struct Agent {
     advertise_tx: watch::Sender<IpAddr>,
     /// Facts about this host on which its routes depend.
     host_tx: watch::Sender<LocalHost>,
-    /// Containers of the jobs of Compose projects.
+    /// The job containers of this host's Compose projects.
     jobs_tx: watch::Sender<Jobs>,
     /// Advertised address at the start; unspecified if there was none. A loopback address means that all hosts share
     /// one machine.
@@ -91,7 +91,7 @@ struct Agent {
     /// Incremented by each reload request (SIGHUP).
     reloads_tx: watch::Sender<u64>,
     tasks: TaskTracker,
-    /// Tasks that end with gossip, after the others.
+    /// Tasks that end when gossip stops, after all other tasks.
     gossip_tasks: TaskTracker,
     shutdown: CancellationToken,
     /// Cancelled when the proxy serves the first routes, or has logged why it does not.
@@ -100,7 +100,7 @@ struct Agent {
     withdrawal: CancellationToken,
     /// Cancelled before `shutdown` when this host leaves the cluster.
     leaving: CancellationToken,
-    /// Cancelled when this machine turns out to be a copy after it has joined.
+    /// Cancelled when this machine turns out to be a clone of another host after it has joined.
     found_original: CancellationToken,
 }
 
@@ -130,7 +130,7 @@ pub fn run<'a>(
     flags: &'a AgentFlags,
     mut signals: Signals,
 ) -> LocalBoxFuture<'a, anyhow::Result<()>> {
-    // Without the box, the calling crate would compile the start a second time.
+    // Boxed, so that the calling crate does not compile the start-up future a second time.
     Box::pin(async move {
         let mut next = Some(config);
         while let Some(config) = next {
@@ -281,7 +281,7 @@ impl Agent {
         let traffic = self.start_traffic(&planes, &handle, &responder);
         let dns = self.start_dns(plane.bind_ip, &views_rx);
         let commands_tx = writer.commands_tx.clone();
-        // No change reaches a copy, so it is never ready, and serves no guest.
+        // A cloned machine receives no updates, so it is never ready and serves no guests.
         let is_current_rx = if is_copy {
             watch::channel(false).1
         } else {
@@ -320,7 +320,8 @@ impl Agent {
             writer,
         });
         if is_copy {
-            // The writer runs until `commands_tx` is dropped.
+            // A clone does not join. Sending cannot fail: the writer runs until `commands_tx` is
+            // dropped.
             let _ = commands_tx.send(WriterCommand::Joined).await;
         } else {
             self.start_join(handle.clone(), commands_tx.clone(), keys, stored.members);
@@ -340,13 +341,13 @@ impl Agent {
         });
     }
 
-    /// Makes an answerer of a function that has to wait.
+    /// Wraps an async query handler in a blocking one, as the query responder requires.
     fn answerer<Q, A, F: AsyncFn(Q) -> Option<A>>(
         &self,
         answer: F,
     ) -> impl Fn(Q) -> Option<A> + use<Q, A, F> {
         let (runtime, shutdown) = (tokio::runtime::Handle::current(), self.shutdown.clone());
-        // No timer may outlive the runtime.
+        // Cancel at shutdown, because no timer may outlive the runtime.
         move |question| runtime.block_on(shutdown.run_until_cancelled(answer(question)))?
     }
 

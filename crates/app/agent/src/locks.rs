@@ -1,4 +1,5 @@
-//! Start-up of the locks of jobs: the answers to other agents, and the socket for the lock containers of this host.
+//! Start-up of the job locks: the handler for other agents' queries, and the socket for this host's
+//! lock containers.
 
 use std::sync::Arc;
 
@@ -18,7 +19,7 @@ mod socket;
 const QUEUE_DEPTH: usize = 256;
 
 impl Agent {
-    /// Returns the destination of requests for locks.
+    /// Starts the lock tasks, and returns the sender for lock requests.
     pub(super) async fn start_locks(
         &self,
         directory: StateDirectory,

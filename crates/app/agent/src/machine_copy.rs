@@ -1,4 +1,4 @@
-//! Start-up of the test whether this machine is a [copy](machine_copy) of a home.
+//! Start-up of the check whether this machine is a [clone](machine_copy) of a home host.
 
 use std::net::SocketAddr;
 
@@ -15,7 +15,8 @@ use tokio::sync::watch;
 use super::{Agent, stored_state::StoredState};
 
 impl Agent {
-    /// Returns whether this machine is a copy, as far as that is known before the join, and answers the same question of others.
+    /// Returns whether this machine is a clone, as far as that is known before joining, and
+    /// responds to the same query from other hosts.
     pub(super) async fn start_copy_test(
         &self,
         gossip: &Handle,
@@ -37,7 +38,7 @@ impl Agent {
         own
     }
 
-    /// Stores the result of the test, which may take its time of probation.
+    /// Finishes the clone check, which may last for a probation period, and stores its result.
     pub(super) fn finish_copy_test(
         &self,
         own: Namesake,
@@ -67,7 +68,8 @@ impl Agent {
     }
 }
 
-/// A copy has the settings of its original, and so its port.
+/// Returns the gossip address of the possible original. A clone has the original's settings, and so
+/// the same port.
 fn former_address(gossip: &Handle, stored: &StoredState) -> Option<SocketAddr> {
     Some(SocketAddr::new(
         stored.homes.origin.former_address?,

@@ -1,4 +1,4 @@
-//! Consequences of the data planes' reports: readiness, and confirmations of routes to other hosts.
+//! Derives readiness, and route confirmations for other hosts, from the data planes' reports.
 
 use std::{sync::Arc, time::Duration};
 
@@ -12,8 +12,8 @@ use tokio::{
 
 use super::Agent;
 
-/// Time for a data plane to apply new routes. After it, the agent is not ready. A HAProxy with thousands of services
-/// takes up to 20 s for a reload.
+/// Timeout for a data plane to apply new routes, after which the agent is not ready. HAProxy takes
+/// up to 20 s to reload thousands of services.
 const APPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 impl Agent {
@@ -38,7 +38,8 @@ async fn confirm(
     planes.vacated.cancelled().await;
     let mut reports_rx = planes.reports.subscribe();
     loop {
-        // Newer views are awaited only after this one: during constant changes, a data plane is always behind.
+        // Wait for this view to be applied before looking at newer ones: under constant change, a
+        // data plane never catches up.
         let view = planes.views_rx.borrow_and_update().clone();
         let deadline = Instant::now() + APPLY_TIMEOUT;
         let mut served = planes.reports.served();

@@ -1,5 +1,6 @@
-//! The problems of calls by name that only the caller's host can see: a stand-in that does not run or is not connected to the proxy
-//! of this agent, and a service with the label `SidecarDirect` that does not run here or is a second copy.
+//! Reports problems with connections by service name that only the caller's host can see: a
+//! stand-in that is not running or not connected to this agent's proxy, and a service with the
+//! label `SidecarDirect` that is not running here or is a second copy.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -10,12 +11,14 @@ use routes::ExclusionReason;
 use sys::text::at_most;
 use tokio::{sync::watch, time::sleep};
 
-/// Interval of the comparisons. A stand-in connects within a second, and has to be missing in two of them.
+/// Interval between checks. A stand-in connects within a second, and is reported only if it is
+/// missing in two consecutive checks.
 const INTERVAL: Duration = Duration::from_secs(4);
 /// Maximum number of services in the problem.
 const SERVICES_MAX: usize = 4;
 
-/// Compares the stand-ins of the engine with those of the proxy. Sleeps on a host without any.
+/// Compares the stand-in containers in Docker with those connected to the proxy. Sleeps on a host
+/// without any.
 pub(super) async fn watch(mut host_rx: watch::Receiver<LocalHost>, planes: Planes) {
     let mut reporter = Reporter::default();
     let mut before = BTreeSet::new();
@@ -46,12 +49,13 @@ fn faults(projects: &LocalProjects, planes: &Planes) -> BTreeSet<(Fault, String)
     for connected in status.iter().flat_map(|status| &status.stand_ins.services) {
         unconnected.remove(&connected.service);
     }
-    // A service of another host has two, and the wrong one may be connected.
+    // A service on another host has two stand-ins here, and the wrong one may be connected.
     let stand_ins = unconnected.union(&projects.absent_stand_ins);
     let mut faults = BTreeSet::from_iter(stand_ins.map(|name| (Fault::StandIn, name.clone())));
 
     let view = planes.views_rx.borrow().clone();
-    // The proxy may start only with its first route. Other stand-ins may also be those of a guest of another cluster.
+    // Report only routed services: the proxy may not start before its first route, and other
+    // stand-ins may belong to a guest of another cluster.
     let is_routed = |name: &String| view.is_routing && view.routes.named.contains_key(name);
     for (name, ids) in &projects.direct {
         if ids.is_empty() {

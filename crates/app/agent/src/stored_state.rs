@@ -31,8 +31,8 @@ pub(super) struct StoredState {
     pub(super) homes: StoredHomes,
 }
 
-/// Locks the directories of an agent without root until the files are dropped. Returns the configuration without those that
-/// cannot be locked, and without the join line in them.
+/// Locks the directories of a non-root agent until the returned files are dropped. The returned
+/// configuration omits directories that cannot be locked, and any join line stored in them.
 pub(super) fn lock_user_directories(
     mut config: Config,
     flags: &AgentFlags,
@@ -52,7 +52,8 @@ pub(super) fn lock_user_directories(
 }
 
 impl Agent {
-    /// Opens the state directory.
+    /// Opens the state directory, loads its files, and starts the tasks that keep some of them up
+    /// to date.
     pub(super) async fn load_state(&self) -> StoredState {
         let wanted = self.config.state_dir.clone();
         let setting = self.config.setting(STATE_DIR.name());

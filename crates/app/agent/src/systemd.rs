@@ -16,8 +16,8 @@ use tracing::warn;
 
 use super::join_state::JoinState;
 
-/// Sends notifications: `READY` after `proxy_ready`, the state of the join and the steps that `/ready` waits for
-/// as the status, and the watchdog while the writer behind `commands` responds.
+/// Notifies systemd: `READY` after `proxy_ready`, a status line with the join state and the steps
+/// that `/ready` waits for, and watchdog pings while the writer behind `commands_tx` responds.
 pub(super) async fn run(
     proxy_ready: CancellationToken,
     awaited_rx: watch::Receiver<Vec<&'static str>>,

@@ -1,4 +1,4 @@
-//! Start-up of the traffic figures: the recorder, and the answers to other agents.
+//! Start-up of the traffic statistics: the recorder, and the handler for other agents' queries.
 
 use cluster_state::peer_query::QueryResponder;
 use proxy::plane::Planes;

@@ -12,7 +12,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::Agent;
 
-/// Maximum number of tunnels that wait for the worker.
+/// Capacity of the queue of incoming tunnel connections for the proxy worker.
 const WAITING_MAX: usize = 1024;
 
 impl Agent {
@@ -29,7 +29,8 @@ impl Agent {
         #[cfg(not(target_os = "linux"))]
         let inherited = None;
         let (tls_tx, tls_rx) = mpsc::channel(WAITING_MAX);
-        // Tunnels and calls prove a gossip key, so there are none without a keyring.
+        // Tunnels and agent-to-agent connections authenticate with a gossip key, so they need a
+        // keyring.
         let entrances = config.keyring.is_some().then_some(Entrances {
             tls_tx,
             connections_tx,

@@ -1,9 +1,10 @@
-//! Withdrawal of this host's instances before it shuts down.
+//! Withdraws this host's instances before the host shuts down.
 //!
-//! The agent outlasts the engine, because containers call services until they end. So its departure comes too late for their
-//! callers. `sidecar-shutdown.service` sends a signal before the engine stops, and waits for a file. After the signal, `health`
-//! treats every instance like a container that has got its stop signal. Unlike a drain, that is not stored, and the last instance
-//! of a service goes on serving.
+//! The agent stops after the Docker daemon, because containers use services until they exit. Its
+//! departure from the cluster thus comes too late for their clients. So `sidecar-shutdown.service`
+//! signals the agent before Docker stops, and waits for a file. After the signal, `health` treats
+//! every instance like a container that has received its stop signal. Unlike a drain, this state is
+//! not stored, and the last instance of a service keeps serving.
 
 use std::{env, fs, future::pending, path::Path, time::Duration};
 
@@ -13,9 +14,10 @@ use tracing::{info, warn};
 
 use super::Agent;
 
-/// Time for the confirmations of other hosts and the end of open connections. These get as long when an agent leaves.
+/// Timeout for other hosts to confirm the withdrawal and for open connections to close. Connections
+/// get the same time when an agent leaves.
 const TIMEOUT: Duration = Duration::from_secs(5);
-/// File in the runtime directory of the unit, which lets the shutdown continue.
+/// File in the unit's runtime directory whose creation lets the shutdown continue.
 const DONE_FILE: &str = "withdrawn";
 
 impl Agent {
@@ -24,7 +26,8 @@ impl Agent {
         let directory = env::var_os("RUNTIME_DIRECTORY");
         let file = directory.map(|directory| Path::new(&directory).join(DONE_FILE));
         if let Some(file) = &file {
-            // It exists only if the previous agent has withdrawn and no boot has followed.
+            // The file exists only if the previous agent withdrew and the host has not rebooted
+            // since.
             let _ = fs::remove_file(file);
         }
         let withdrawal = self.withdrawal.clone();

@@ -1,4 +1,5 @@
-//! Start-up of the catalog's writer, and of the state files that keep drains and the owners of ports over a restart.
+//! Start-up of the catalog's writer, and of the state files that preserve drains and port owners
+//! across restarts.
 
 use std::sync::Arc;
 
@@ -23,7 +24,7 @@ use tokio::sync::{mpsc, watch};
 
 use super::{Agent, gossip::Gossip, stored_state::StoredState};
 
-/// Receivers of views, changes of instances, and changes of members.
+/// The channels on which the writer publishes views, instance changes and member changes.
 type WriterOutputs = (
     watch::Sender<Arc<View>>,
     SharedJournal<Change>,

@@ -1,4 +1,5 @@
-//! The socket at which the lock containers of jobs ask for their locks, and stand-ins whether they may end.
+//! The Unix socket on which the lock containers of jobs request their locks, and stand-ins ask
+//! whether they may exit.
 
 use std::{
     convert::Infallible,
@@ -18,13 +19,14 @@ use tokio::{
     time::{interval, sleep, timeout},
 };
 
-/// Maximum number of open connections. Further containers wait in the socket.
+/// Maximum number of open connections. Further containers wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 256;
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(10);
-/// Interval at which the socket is opened again after a failure, or after another program has removed it.
+/// Interval at which the socket is reopened after a failure, or after another process has removed
+/// it.
 const CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Passes requests to the holder, without end.
+/// Accepts connections forever, and forwards their requests to the lock holder task.
 pub(super) async fn serve(
     directory: PathBuf,
     requests_tx: mpsc::Sender<locks::Request>,
@@ -72,7 +74,7 @@ async fn accept(
     }
 }
 
-/// After a failure, the container asks again.
+/// Handles one container's request. Returns `None` on failure, after which the container retries.
 async fn answer(
     mut container: UnixStream,
     requests_tx: &mpsc::Sender<locks::Request>,
