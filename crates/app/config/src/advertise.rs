@@ -145,7 +145,7 @@ fn advertised(config: &Config) -> Result<Advertised, Problem> {
     selector.configured.or_else(best).ok_or_else(no_address)
 }
 
-/// Returns the problem of a host that other hosts cannot join.
+/// Returns the problem for a host without an address that other hosts can reach.
 pub fn no_address() -> Problem {
     Problem::failed(
         "address",

@@ -8,7 +8,7 @@ use tokio::sync::watch;
 
 use super::Config;
 
-/// Interval and timeout of the checks of one instance, as in the original.
+/// Interval and timeout of an instance's health checks, as in Go Sidecar.
 const CHECK_INTERVAL: Duration = Duration::from_secs(3);
 const CHECK_TIMEOUT: Duration = Duration::from_millis(2_999);
 

@@ -1,29 +1,31 @@
-//! The syntax of systemd's `EnvironmentFile=`. Pure.
+//! Parser for the syntax of systemd's `EnvironmentFile=`. No I/O.
 //!
-//! It differs from that of a shell: there is no `export`, no expansion and no comment after a value, `;` begins a comment,
-//! too, and quotes count only at the beginning of a value or after other quotes. A comment that ends with a backslash
-//! takes the next line with it, as in systemd before version 254.
+//! The syntax differs from a shell's: there is no `export`, no expansion and no comment after a
+//! value, `;` also begins a comment, and quotes count only at the beginning of a value or after
+//! other quotes. A comment that ends with a backslash continues on the next line, as in systemd
+//! before version 254.
 
 use std::{iter::Peekable, ops::RangeInclusive, str::Chars};
 
 const BLANKS: [char; 2] = [' ', '\t'];
 const LINE_ENDS: [char; 2] = ['\n', '\r'];
 
-/// A part of the file that begins on a line of its own.
+/// A comment, assignment or other text in the file. It begins on its own line and may span several.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Entry {
-    /// Its lines, from 1.
+    /// The entry's line numbers, counted from 1.
     pub(super) lines: RangeInclusive<usize>,
     pub(super) content: Content,
 }
 
-/// It has no `Debug`: even a name may be a secret that was pasted without its variable.
+/// The content of an entry. Does not implement `Debug`: even a name may be a secret that was pasted
+/// without its variable.
 #[derive(Clone, PartialEq, Eq)]
 pub(super) enum Content {
     Comment,
     /// A line without `=`.
     Text,
-    /// systemd drops it unless [`is_name`] accepts the name.
+    /// A `name=value` line. systemd ignores it unless [`is_name`] accepts the name.
     Assignment {
         name: String,
         value: String,
@@ -157,7 +159,7 @@ mod tests {
         assignments.collect()
     }
 
-    /// `tests/tests/remedies/settings_file.rs` compares the values with those of a real systemd.
+    /// `tests/tests/remedies/settings_file.rs` checks the parsed values against a real systemd.
     #[test]
     fn assignments_have_their_lines() {
         let text = "\u{feff}A=1\r\n# B=2 \\\nC=3\n; D=4\nexport E=5\n F = a \\\n b # c \r\nG='x\ny'\nH=\"open\nI=9";

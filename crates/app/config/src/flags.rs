@@ -23,8 +23,8 @@ pub struct AgentFlags {
     pub with_parent: bool,
 }
 
-/// Given flags of the table of settings. They do not read variables themselves: `Reader` does, and knows where each value
-/// came from.
+/// The setting flags given on the command line. They do not fall back to environment variables
+/// here: `Reader` does that, and records where each value came from.
 #[derive(Debug, Default)]
 struct SettingFlags(Flags);
 
@@ -55,7 +55,7 @@ impl FromArgMatches for SettingFlags {
             (matches.value_source(name)? == ValueSource::CommandLine).then_some(())?;
             let values = matches.get_raw(name)?.filter_map(|value| value.to_str());
             let values = Vec::from_iter(values.map(without_invisible_edges).map(str::to_owned));
-            // An empty flag does not override the variable, as in the original.
+            // An empty flag does not override the variable, as in Go Sidecar.
             (!values.concat().is_empty()).then_some((name, values))
         });
         Ok(Self(given.collect()))
@@ -77,7 +77,7 @@ impl AgentFlags {
 
     /// Whether these flags or the environment of this process have a setting for an agent.
     pub fn has_settings(&self) -> bool {
-        // Users of Docker have its own variables in every shell.
+        // Ignore Docker's own variables, which its users have in every shell.
         let is_dockers = |name: &str| name.starts_with("DOCKER_") && name != "DOCKER_URL";
         let is_ours = |name: &String| {
             (is_setting(name) && !is_dockers(name))
@@ -86,7 +86,7 @@ impl AgentFlags {
         !self.settings.0.is_empty() || environment().keys().any(is_ours)
     }
 
-    /// Like [`Self::resolve`], with the requirements of a purpose.
+    /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
     pub fn resolve_for(&self, purpose: Purpose) -> Result<Config, Vec<ConfigError>> {
         let environment = environment();
         let plain = || {
@@ -105,7 +105,8 @@ impl AgentFlags {
         )
     }
 
-    /// The same with the directories of a running agent, which keeps those of its start.
+    /// Like [`Self::resolve_for`], but with the given user directories. A running agent keeps those
+    /// that it started with.
     pub fn resolve_in(
         &self,
         purpose: Purpose,
@@ -114,7 +115,8 @@ impl AgentFlags {
         self.resolve_with_line(purpose, directories, &join_line_file::read)
     }
 
-    /// The same with another stored join line than the one on disk.
+    /// Like [`Self::resolve_in`], but takes the stored join line from `read_line` instead of from
+    /// disk.
     pub fn resolve_with_line(
         &self,
         purpose: Purpose,
@@ -129,7 +131,8 @@ impl AgentFlags {
             directories,
             read_line,
         )?;
-        // An absolute path is clear in the log without the working directory of this process.
+        // Make the path absolute, so that it is clear in the log without this process's working
+        // directory.
         config.static_file = std::path::absolute(&config.static_file).unwrap_or(config.static_file);
         Ok(config)
     }
@@ -149,7 +152,7 @@ pub fn environment() -> BTreeMap<String, String> {
     )
 }
 
-/// Returns variables as [`environment`] does.
+/// Removes surrounding quotes and invisible characters from the values, as [`environment`] does.
 pub(super) fn normalised(variables: BTreeMap<String, String>) -> BTreeMap<String, String> {
     let commands = VARIABLES.iter().filter(|variable| variable.is_command);
     let commands = Vec::from_iter(commands.flat_map(|row| [Some(row.name), row.companion]));
@@ -163,7 +166,8 @@ pub(super) fn normalised(variables: BTreeMap<String, String>) -> BTreeMap<String
     variables.collect()
 }
 
-/// Removes invisible characters at both edges. A value that has no others stays, as an empty one has another meaning.
+/// Trims invisible characters from both ends. A value that consists only of them is kept, as an
+/// empty value has a different meaning.
 fn without_invisible_edges(value: &str) -> &str {
     match value.trim_matches(is_invisible) {
         "" => value,

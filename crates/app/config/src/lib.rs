@@ -1,12 +1,13 @@
 //! Configuration: parses flags and variables into validated values.
 //!
-//! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a row. Rules between settings
-//! are in `security`, `planes` and `sources`. `service` has the settings of the systemd service, for commands.
-//! `user_directories` has the defaults of an agent without root, and `stored_line` adds the join line in the state directory.
-//! `advertise` and `checks` derive what the agent uses and commands predict.
+//! [`variables`] is the table of all settings, and [`Reader::get`] returns the typed value of a
+//! row. Rules between settings are in `security`, `planes` and `sources`. `service` reads the
+//! settings of the systemd service, for the CLI. `user_directories` has the defaults of a non-root
+//! agent, and `stored_line` adds the join line in the state directory. `advertise` and `checks`
+//! derive values that the agent uses and the CLI predicts.
 //!
-//! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and the expected
-//! format, before any file or socket is opened.
+//! [`Config::resolve`] is pure. It reports all errors at once, each with the setting, its value and
+//! the expected format, before any file or socket is opened.
 
 pub mod advertise;
 pub mod checks;
@@ -60,7 +61,7 @@ pub use self::{
     user_directories::UserDirectories,
 };
 
-/// Prefix of the variables of this program.
+/// Prefix of sidecar's own environment variables.
 const PREFIX: &str = "SIDECAR_";
 
 /// Settings of the DNS server.
@@ -100,7 +101,7 @@ pub struct Config {
     pub bind_ip: IpAddr,
     /// `SIDECAR_PROXY`.
     pub proxy: drivers::kinds::Kind,
-    /// `SIDECAR_CGROUP`; `None` for the root.
+    /// `SIDECAR_CGROUP`; `None` for the root cgroup.
     pub control_group: Option<PathBuf>,
     /// `SIDECAR_PROXY_THREADS`; `None` for one per processor.
     pub proxy_threads: Option<NonZeroUsize>,
@@ -156,7 +157,7 @@ pub struct Config {
     pub settings: Vec<Setting>,
     /// Warnings to log at the start.
     pub warnings: Vec<String>,
-    /// Whether a variable with an unknown name was meant to hold the key.
+    /// Whether a variable with an unknown name seems meant to hold the gossip key or join line.
     pub has_misnamed_key: bool,
     /// Whether `sidecar join` or `invite` has stored a join line, even if a key in the settings takes precedence.
     pub has_stored_line: bool,
@@ -180,11 +181,11 @@ pub struct Setting {
 pub enum ValueOrigin {
     /// The built-in default.
     Default,
-    /// A variable, by its name.
+    /// An environment variable, by its name.
     Variable(String),
     /// A flag, by its name.
     Flag(&'static str),
-    /// A file and its line, or the unit, of the systemd service.
+    /// The systemd service: a file and line number, or the unit itself.
     Service(String),
     /// The file with the stored join line, by its path.
     StoredLine(String),
@@ -198,7 +199,7 @@ pub enum ValueOrigin {
 pub struct ConfigError {
     /// Variable or flag that holds the value.
     pub name: String,
-    /// The value.
+    /// The rejected value.
     pub value: String,
     /// Expected format.
     pub expected: String,
@@ -213,8 +214,8 @@ impl ConfigError {
         }
     }
 
-    /// Returns the error of a value with an invisible character or with U+FFFD, which stands for bytes that are not
-    /// UTF-8. It does not repeat the value, which may be a secret.
+    /// Returns an error if the value contains an invisible character or U+FFFD, which stands for
+    /// bytes that are not UTF-8. The error omits the value, which may be a secret.
     pub fn of_odd_character(name: &str, value: &str) -> Option<Self> {
         let replaced = value.chars().position(|char| char == '\u{fffd}');
         let problem = match replaced {
@@ -226,12 +227,12 @@ impl ConfigError {
     }
 }
 
-/// Use of a configuration.
+/// What a configuration is resolved for, which determines whether a gossip key is required.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Purpose {
     /// To start an agent.
     Agent,
-    /// For a command that does not have the gossip key, or is about to make it.
+    /// For a command that does not have the gossip key, or is about to generate it.
     Keyless,
 }
 
@@ -239,7 +240,7 @@ pub enum Purpose {
 pub type Flags = BTreeMap<&'static str, Vec<String>>;
 
 impl Config {
-    /// Returns the seeds, with the settings that their problems refer to.
+    /// Returns the seeds, with the settings that errors about joining them refer to.
     pub fn join_settings(&self) -> cluster_state::join::seeds::Seeds {
         cluster_state::join::seeds::Seeds {
             list: self.seeds.clone(),
@@ -276,7 +277,7 @@ impl Config {
         Self::resolve_for(Purpose::Agent, flags, environment, hostname)
     }
 
-    /// Like [`Self::resolve`], with the requirements of a purpose.
+    /// Like [`Self::resolve`], but validates the settings for the given `purpose`.
     pub fn resolve_for(
         purpose: Purpose,
         flags: &Flags,
@@ -376,8 +377,9 @@ impl Config {
         self.warnings.extend(unreachable);
     }
 
-    /// Returns the error of an advertised address that no other host can reach. An agent on its own works with it. Agents
-    /// that share a host use its loopback addresses, and bind gossip there.
+    /// Returns an error if the advertised address is one that no other host can reach. A standalone
+    /// agent still works with it. There is no error if gossip is bound to loopback too, as with
+    /// several agents on one host.
     pub fn unreachable_address(&self) -> Option<ConfigError> {
         let advertised = self.advertise_ip.filter(IpAddr::is_loopback)?.to_string();
         let error = ConfigError::new(ADVERTISE_IP.name(), &advertised, parse::ADVERTISED);
@@ -396,7 +398,7 @@ impl Config {
 }
 
 impl Reader<'_> {
-    /// Reads the node name. The hostname, which is its default, has to be a valid one, too.
+    /// Reads the node name. If it defaults to the hostname, that must be a valid node name too.
     fn node_name(&mut self, hostname: &str) -> String {
         let mut name = self.get(&NODE_NAME);
         if !self.is_filled(&NODE_NAME) {

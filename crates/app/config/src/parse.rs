@@ -1,7 +1,7 @@
-//! Parsers of the values of settings. Pure.
+//! Parsers for the values of settings. No I/O.
 //!
-//! A parser returns [`Parsed`]. [`one`], [`optional`] and [`list`] make one of an expected format and a function that
-//! returns an `Option`.
+//! A parser returns [`Parsed`]. [`one`], [`optional`] and [`list`] build a parser from a
+//! description of the expected format and a function that returns an `Option`.
 
 use std::{
     net::{IpAddr, Ipv4Addr, SocketAddr},
@@ -94,7 +94,7 @@ fn items<T>(text: &str, parse: impl Fn(&str) -> Option<T>) -> Option<Vec<T>> {
     parse_list(text).iter().map(|item| parse(item)).collect()
 }
 
-/// Parses the format of the standard library.
+/// Parses a value with its `FromStr` implementation.
 pub fn standard<T: FromStr>(text: &str) -> Option<T> {
     text.parse().ok()
 }
@@ -125,7 +125,7 @@ pub(super) fn limited(text: &str, bytes_max: usize) -> Parsed<String> {
     checked(text, text.len() <= bytes_max, &expected)
 }
 
-/// Parses a value for HAProxy's configuration or for a command.
+/// Parses a value without whitespace, for use in HAProxy's configuration or in a command.
 pub(super) fn word(text: &str) -> Parsed<String> {
     let is_word = !text.contains(|char: char| char.is_control() || char.is_whitespace());
     checked(text, is_word, "text without spaces or control characters")
@@ -141,7 +141,8 @@ pub(super) fn absolute_path(text: &str) -> Parsed<Option<PathBuf>> {
     unless_empty(text, |text| checked(text, text.starts_with('/'), expected))
 }
 
-/// Parses the path of a file with a secret. The content instead of the path is an error that does not repeat it.
+/// Parses the path of a file with a secret. If the PEM content was given instead of the path, the
+/// error does not repeat it.
 pub(super) fn secret_path(text: &str) -> Parsed<Option<PathBuf>> {
     let expected = "the path of the file, not its content";
     match text.contains("-----BEGIN ") {
@@ -233,7 +234,8 @@ pub(super) fn named_clients(text: &str) -> Parsed<Vec<NamedClient>> {
     let expected = "names of interfaces such as virbr0 or tap*, networks such as \
                     10.0.0.0/8 without host bits, or addresses";
     list(text, expected, |item| match item.parse::<Subnet>() {
-        // This gives a single address its prefix length, and an IPv4-mapped one its usual form.
+        // Normalise: add the prefix length to a single address, and convert an IPv4-mapped one to
+        // IPv4.
         Ok(subnet) => standard(&subnet.to_string()),
         Err(_) => standard(item),
     })
@@ -350,13 +352,14 @@ pub(super) fn sources(text: &str) -> Parsed<Vec<SourceName>> {
     )
 }
 
-/// Checks the URL of a container engine. Its meaning depends on the settings of TLS.
+/// Validates the URL of a container engine. It stays a string, as its meaning depends on the TLS
+/// settings.
 pub(super) fn engine_url(text: &str) -> Parsed<String> {
     let expected = "unix://PATH, tcp://HOST:PORT, http://HOST:PORT or https://HOST:PORT";
     checked(text, EngineEndpoint::parse(text).is_ok(), expected)
 }
 
-/// Parses the source of service names, and returns whether it is a pattern.
+/// Parses `SERVICES_NAMER`, and returns whether service names come from a regex.
 pub(super) fn is_regex(text: &str) -> Parsed<bool> {
     match text {
         "docker_label" | "regex" => Ok(text == "regex"),
@@ -369,7 +372,7 @@ pub(super) fn name_pattern(text: &str) -> Parsed<Naming> {
     Naming::pattern(text).map_err(|reason| rejected(None, format!("{expected}: {reason}")))
 }
 
-/// Parses the original's log levels, and the aliases of its log library.
+/// Parses Go Sidecar's log levels, and the aliases of its logging library.
 pub fn level(text: &str) -> Parsed<Level> {
     match text.to_ascii_lowercase().as_str() {
         "trace" => Ok(Level::TRACE),

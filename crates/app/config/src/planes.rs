@@ -1,4 +1,4 @@
-//! Settings of the data planes: the choice of one, HAProxy, and xDS for Envoy.
+//! Settings of the data planes: which one to use, HAProxy, and xDS for Envoy.
 
 use std::{net::IpAddr, path::PathBuf};
 
@@ -9,7 +9,8 @@ use drivers::{
 
 use super::{Reader, parse::switch, variables::*};
 
-/// Variables that only the HAProxy data plane uses. Each of them implies a HAProxy to drive.
+/// Variables that only the HAProxy data plane uses. Setting any of them selects that data plane by
+/// default.
 const IMPLYING_HAPROXY: &[&str] = &[
     HAPROXY_TEMPLATE_FILE.name(),
     HAPROXY_CONFIG_FILE.name(),
@@ -17,7 +18,7 @@ const IMPLYING_HAPROXY: &[&str] = &[
     HAPROXY_RELOAD_COMMAND.name(),
     HAPROXY_VERIFY_COMMAND.name(),
 ];
-/// Variables of the original that imply an Envoy on this host.
+/// Go Sidecar's variables that imply an Envoy on this host.
 const IMPLYING_ENVOY: &[&str] = &[
     ENVOY_USE_GRPC_API.name(),
     ENVOY_GRPC_PORT.name(),
@@ -43,8 +44,9 @@ pub struct EnvoyConfig {
 }
 
 impl Reader<'_> {
-    /// Returns the data plane. `HAPROXY_DISABLE` of the original implies another proxy on the same ports, and HAProxy
-    /// settings imply a HAProxy to drive.
+    /// Returns the data plane. Unless `SIDECAR_PROXY` is set, Go Sidecar's `HAPROXY_DISABLE`
+    /// implies that another proxy serves the ports, and HAProxy settings imply the HAProxy data
+    /// plane.
     pub(super) fn data_plane(&mut self) -> Kind {
         let (kind, is_disabled) = (self.get(&PROXY), self.get(&HAPROXY_DISABLE));
         let text = |name: &str| self.environment.get(name).map_or("", String::as_str);

@@ -1,4 +1,4 @@
-//! Output of the effective configuration, in the original's format plus the origin of each value.
+//! Output of the effective configuration, in Go Sidecar's format plus the origin of each value.
 
 use std::fmt;
 
@@ -46,7 +46,8 @@ impl Config {
     }
 }
 
-/// The settings as the API shows them: URLs and commands in the other fields may have passwords.
+/// Shows only the settings, as the API does: URLs and commands in the other fields may contain
+/// passwords.
 impl fmt::Debug for Config {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_tuple("Config").field(&self.settings).finish()
@@ -100,9 +101,9 @@ fn settings(config: &Config, value: impl Fn(&Setting) -> &str) -> Vec<schema::Se
     settings.collect()
 }
 
-/// Returns the document of `/api/v2/settings`: the settings of the running agent and its warnings about them.
-/// `directory` is the base of relative paths and `network` the network namespace; both are `null` if the system does
-/// not report them.
+/// Returns the response body of `/api/v2/settings`: the settings of the running agent and its
+/// warnings about them. `directory` is the base of relative paths and `network` the network
+/// namespace; both are `null` if the system does not report them.
 pub fn document(config: &Config) -> String {
     let directory = std::env::current_dir().ok();
     schema::encode(&schema::Settings {
@@ -153,7 +154,7 @@ pub fn unusable(errors: &[ConfigError]) -> anyhow::Error {
     )
 }
 
-/// Returns the further lines of an error.
+/// Formats `lines` as the indented continuation lines of an error message.
 pub fn indented(lines: impl Iterator<Item = String>) -> String {
     lines.map(|line| format!("\n  {line}")).collect()
 }

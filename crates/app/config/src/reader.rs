@@ -12,7 +12,8 @@ use super::{
     row::{Row, Variable},
 };
 
-/// Explanation for a value with a comment. systemd and container engines pass it on from an environment file.
+/// Explanation for a value with a trailing comment, which systemd and container engines do not
+/// strip from environment files.
 const COMMENT: &str =
     "a # and the text after it are part of the value; move a comment to a line of its own";
 
@@ -59,7 +60,7 @@ impl<'a> Reader<'a> {
         let value = match &*text {
             _ if has_secret => HIDDEN.to_owned(),
             _ if SECRETS.contains(&name) && !text.is_empty() => HIDDEN.to_owned(),
-            // Only URLs: a pattern may contain a colon and an `@`, too.
+            // Strip credentials only from URLs: a regex may also contain a colon and an `@`.
             url if url.contains("://") => without_credentials(url),
             text => text.to_owned(),
         };
@@ -89,8 +90,8 @@ impl<'a> Reader<'a> {
         parsed.unwrap_or_else(|| (row.parse)(default).expect("invariant: defaults parse"))
     }
 
-    /// Explains a comment in the first error of a value, or else in a warning. A valid value stays as it is: without its
-    /// comment, the name of a running cluster would be another one.
+    /// Mentions a trailing comment in the value's first error, or else in a warning. A valid value
+    /// is not changed: stripping the comment could, for example, rename a running cluster.
     fn report_comment<T>(&mut self, name: &str, parsed: &mut Parsed<T>) {
         match parsed.as_mut().err().and_then(|errors| errors.first_mut()) {
             Some(rejection) => rejection.expected = format!("{}; {COMMENT}", rejection.expected),
@@ -146,18 +147,20 @@ impl<'a> Reader<'a> {
         setting.expect("invariant: a setting is read before others refer to it")
     }
 
-    /// Returns whether neither a flag nor a variable gives a setting that has been read.
+    /// Returns whether a setting has neither a flag nor a variable. The setting must have been
+    /// read.
     pub(super) fn is_unset<T>(&mut self, row: &Row<T>) -> bool {
         self.setting(row).origin == ValueOrigin::Default
     }
 
-    /// Returns whether a setting that has been read has any text, even an invalid one.
+    /// Returns whether a setting has a non-empty value, even an invalid one. The setting must have
+    /// been read.
     pub(super) fn is_filled<T>(&mut self, row: &Row<T>) -> bool {
         !self.setting(row).value.is_empty()
     }
 
-    /// Replaces the default of a setting by a `text` that the variable `source` implies, and returns its value; `None` if
-    /// the setting is given.
+    /// Replaces a setting's default with `text`, which the variable `source` implies, and returns
+    /// the parsed value; `None` if the setting was set explicitly.
     pub(super) fn imply<T>(&mut self, row: &Row<T>, text: &str, source: &str) -> Option<T> {
         self.is_unset(row).then_some(())?;
         let setting = self.setting(row);

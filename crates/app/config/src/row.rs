@@ -1,4 +1,5 @@
-//! Definition of one setting: a row of the table in [`super::variables`], or of the companion's table.
+//! Definition of one setting: a row of the table in [`super::variables`], or of the table of
+//! `sidecar haproxy-api`.
 
 use super::parse::Parsed;
 
@@ -14,7 +15,7 @@ pub struct Row<T> {
 pub struct Variable {
     /// Environment variable.
     pub name: &'static str,
-    /// Older variables, in order, if `name` is not set.
+    /// Older variable names that are tried, in order, if `name` is not set.
     pub fallbacks: &'static [&'static str],
     /// Variable that `sidecar haproxy-api` reads instead of the others.
     pub companion: Option<&'static str>,
@@ -46,14 +47,14 @@ pub struct Flag {
 /// Argument of a flag, with its placeholder in the help.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Argument {
-    /// The flag sets the value `true`.
+    /// The flag takes no argument and sets the value `true`.
     Nothing,
     One(&'static str),
     /// The flag may be repeated; its arguments form a list.
     Many(&'static str),
 }
 
-/// Begins a row. `parse` must accept `default`.
+/// Creates a row, to be completed with the builder methods. `parse` must accept `default`.
 pub const fn row<T>(
     name: &'static str,
     default: &'static str,

@@ -19,7 +19,7 @@ pub struct ApiConfig {
     pub page: Option<PathBuf>,
     /// `SIDECAR_PROFILER`.
     pub profiler: bool,
-    /// `SIDECAR_API_HOSTS`, and this host's own names; `*.NAME` stands for all names below.
+    /// `SIDECAR_API_HOSTS`, and this host's own names; `*.NAME` matches all subdomains.
     pub names: Vec<String>,
     /// `SIDECAR_API_TLS_CERT` and `SIDECAR_API_TLS_KEY`.
     pub tls: Option<TlsFiles>,
@@ -56,7 +56,7 @@ impl Reader<'_> {
         let mut names = vec!["localhost".to_owned()];
         for name in own_names.map(str::to_lowercase) {
             if !names.contains(&name) {
-                // The second name is resolved in the local network without a server (mDNS).
+                // The `.local` name is resolved in the local network by mDNS.
                 names.extend([name.clone(), format!("{name}.local")]);
             }
         }
@@ -119,7 +119,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Reads a secret and the path of a file with it, which exclude each other.
+    /// Reads a secret and the path of a file that holds it; at most one of them may be set.
     fn secret<T>(&mut self, secret: &Row<T>, file: &Row<Option<PathBuf>>) -> (T, Option<PathBuf>) {
         let error_count = self.errors.len();
         let value = self.get(secret);

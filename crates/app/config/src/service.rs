@@ -1,7 +1,8 @@
-//! The settings that systemd gives to the service `sidecar`, and the mistakes in its files. Pure.
+//! The settings that systemd passes to the service `sidecar`, and the errors in its environment
+//! files. No I/O.
 //!
-//! Problems name a file, a line and a known variable. They never repeat a value or an unknown text: after a missing
-//! quote, any of them may contain the join line.
+//! Problems name a file, a line and a known variable. They never repeat a value or an unknown text:
+//! after a missing quote, any of them may contain the join line.
 
 use std::collections::BTreeMap;
 
@@ -18,7 +19,7 @@ use super::{
     warnings,
 };
 
-/// Part of the problems, and step of `doctor`.
+/// The `part` (component name) of this module's problems, and their step name in `sidecar doctor`.
 pub const PART: &str = "settings-file";
 /// The command that applies a changed file.
 pub const RESTART: &str = "sudo systemctl restart sidecar";
@@ -27,14 +28,14 @@ const KEYS: [&str; 3] = [JOIN.name(), GOSSIP_KEY.name(), GOSSIP_KEY_FILE.name()]
 /// Maximum number of reported lines.
 const MISTAKES_MAX: usize = 32;
 
-/// Variables of the service.
+/// The environment variables of the systemd service, and the errors in its files.
 #[derive(Default)]
 pub struct ServiceSettings {
-    /// As systemd passes them.
+    /// The variables as systemd passes them to the agent.
     variables: BTreeMap<String, String>,
     /// File and line of the variables that are not from the unit.
     places: BTreeMap<String, String>,
-    /// Lines that have no effect, apart from those with a key.
+    /// Problems with lines that have no effect, apart from those that set a key.
     mistakes: Vec<Problem>,
     ignored_keys: Vec<IgnoredLine>,
 }
@@ -45,7 +46,7 @@ impl std::fmt::Debug for ServiceSettings {
     }
 }
 
-/// A line that was meant to set a variable, and does not.
+/// A line that was meant to set a variable, but does not.
 struct IgnoredLine {
     path: String,
     number: usize,
@@ -61,18 +62,18 @@ enum Reason {
     Invisible,
     /// The name is misspelt or missing.
     Name,
-    /// It is part of the value that begins on this line.
+    /// The line is part of a value that begins on the given line.
     InValue(usize),
-    /// It is part of the comment that begins on this line.
+    /// The line is part of a comment that begins on the given line.
     InComment(usize),
-    /// A later line sets the variable again.
+    /// The given later line sets the variable again.
     Replaced(usize),
-    /// systemd rejects the whole file because of this line.
+    /// systemd rejects the whole file because the given line is not UTF-8 text.
     NoText(usize),
 }
 
 impl ServiceSettings {
-    /// Begins with the variables of the unit, which its files override.
+    /// Creates the settings from the unit's own variables, which its environment files override.
     pub fn of_unit(variables: BTreeMap<String, String>) -> Self {
         Self {
             variables,
@@ -80,9 +81,9 @@ impl ServiceSettings {
         }
     }
 
-    /// Adds the next file of the unit.
+    /// Adds the unit's next environment file.
     pub fn add_file(&mut self, path: &str, content: &[u8]) {
-        // The zeros of UTF-16 are dropped, so that a join line in such a file is recognised.
+        // NUL bytes are dropped below, so that a join line in a UTF-16 file is recognised.
         let text = String::from_utf8_lossy(content);
         let entries = parse(&text);
         let rejected_at = first_line_without_text(&text, &entries);
@@ -105,7 +106,8 @@ impl ServiceSettings {
             };
             match reason {
                 _ if KEYS.contains(&variable) => self.ignored_keys.push(ignored),
-                // These are intended, or reported for the whole file.
+                // Commented-out and overridden lines are intentional; a non-text file is reported
+                // as a whole.
                 Reason::Comment | Reason::Replaced(_) | Reason::NoText(_) => {}
                 _ => self.mistakes.push(ignored.problem().demoted()),
             }
@@ -149,13 +151,13 @@ impl ServiceSettings {
         !(self.places.is_empty() && self.mistakes.is_empty() && self.ignored_keys.is_empty())
     }
 
-    /// Returns the place of the key that the service gets.
+    /// Returns where the gossip key that the service receives is set.
     pub fn key_in_force(&self) -> Option<&str> {
         let name = KEYS.into_iter().find(|name| self.is_filled(name))?;
         Some(self.place_of(name))
     }
 
-    /// Returns the place of a key that is written, whether it has an effect or not.
+    /// Returns where a gossip key is written, whether or not that line has an effect.
     pub fn written_key(&self) -> Option<String> {
         let ignored = self
             .ignored_keys
@@ -235,9 +237,9 @@ impl ServiceSettings {
         let (problem, has_key) = (line.problem(), self.key_in_force().is_some());
         match line.reason {
             Reason::NoText(_) => None,
-            // An earlier key that is kept as a note.
+            // An old key that is kept as a comment.
             Reason::Comment if has_key => None,
-            // The line that is in force may be the right one.
+            // Only warn: the line that takes effect may be the right one.
             _ if has_key => Some(problem.fix("keep only the correct line").run("").demoted()),
             // The cluster may have returned to plain text.
             Reason::Comment if self.is_filled("SIDECAR_SEEDS") => Some(problem.demoted()),
@@ -245,8 +247,9 @@ impl ServiceSettings {
         }
     }
 
-    /// Returns the settings whose values differ in the environment of a running agent, each with its line. Those that only
-    /// the agent has count if the files `are_modified` since its start: otherwise they have another source.
+    /// Returns the settings whose values differ from the environment of the running agent, each
+    /// with its line. A variable that only the agent has counts as removed if the files
+    /// `are_modified` since it started; otherwise it has another source.
     pub fn changes(&self, running: &BTreeMap<String, String>, are_modified: bool) -> Vec<String> {
         let names = VARIABLES.iter().flat_map(|variable| variable.names());
         let changes =
@@ -265,7 +268,7 @@ fn place(path: &str, line: usize) -> String {
     format!("{path}, line {line}")
 }
 
-/// Returns the first line with a zero, or with an assignment that is not UTF-8.
+/// Returns the number of the first line with a NUL byte, or with an assignment that is not UTF-8.
 fn first_line_without_text(text: &str, entries: &[Entry]) -> Option<usize> {
     let zero = text.split('\n').position(|line| line.contains('\0'));
     let invalid = entries.iter().find(|entry| {
@@ -276,26 +279,27 @@ fn first_line_without_text(text: &str, entries: &[Entry]) -> Option<usize> {
         .or_else(|| invalid.map(|entry| *entry.lines.start()))
 }
 
-/// Whether a variable that is no setting was meant to give the agent a key.
+/// Whether a variable with an unknown name seems meant to give the agent a gossip key.
 pub(super) fn is_key_for_unknown_name(name: &str, value: &str) -> bool {
     !is_setting(name)
         && (token::is_in(value) || (!value.is_empty() && misspelt_key(name).is_some()))
 }
 
 fn misspelt_key(name: &str) -> Option<&'static str> {
-    // Among all names: SIDECAR_ZOEN is near to SIDECAR_JOIN, but nearer to SIDECAR_ZONE.
+    // Compare with all names, not just the keys: SIDECAR_ZOEN is close to SIDECAR_JOIN, but closer
+    // to SIDECAR_ZONE.
     let names = VARIABLES.iter().flat_map(|variable| variable.names());
     let closest = Vocabulary::from_iter(names).closest(name);
     closest.filter(|closest| KEYS.contains(closest))
 }
 
-/// Returns the variable that the author of a line wanted to set, as a reader would see it.
+/// Returns the variable that a line was evidently meant to set, even if systemd ignores it.
 fn meant_variable(line: &str) -> Option<&'static str> {
     if token::is_in(line) {
         return Some(JOIN.name());
     }
     let (before, value) = line.split_once('=')?;
-    // The file of the package has an example without a key.
+    // The packaged settings file has an example line without a key.
     if ["", "…"].contains(&value.trim()) {
         return None;
     }
@@ -329,7 +333,8 @@ fn why_ignored(line: &str, number: usize, variable: &str, entries: &[Entry]) -> 
     })
 }
 
-/// Returns the reason for an assignment that a later one replaces by another value, or by the line of another key.
+/// Returns `Reason::Replaced` if a later assignment sets `variable` to a different value. Two join
+/// lines with the same key count as equal.
 fn replacement(variable: &str, value: &str, later: &[Entry]) -> Option<Reason> {
     let (number, last) = later.iter().rev().find_map(|entry| match &entry.content {
         Content::Assignment { name, value } if name == variable => {

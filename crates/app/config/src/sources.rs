@@ -1,6 +1,7 @@
-//! Settings of the discovery sources: their choice, Docker, and Kubernetes.
+//! Settings of the discovery sources: which ones to use, Docker, and Kubernetes.
 //!
-//! Kubernetes is never chosen automatically: every pod has a service account, but few should announce other pods.
+//! Kubernetes is never chosen automatically: every pod has a service account, but few should
+//! announce other pods.
 
 use std::path::Path;
 
@@ -16,7 +17,7 @@ use super::{Reader, parse::name_pattern, variables::*};
 /// Variables with the address of the API server, which the kubelet sets in every container. This server has TLS.
 const POD_HOST: &str = "KUBERNETES_SERVICE_HOST";
 const POD_PORT: &str = "KUBERNETES_SERVICE_PORT";
-/// Ports at which any other API server has TLS. Go Sidecar knows only the first.
+/// Ports on which an explicitly configured API server uses TLS. Go Sidecar knows only the first.
 const TLS_PORTS: [u16; 2] = [443, 6443];
 
 /// Discovery sources of this host's services.
@@ -62,8 +63,8 @@ impl Reader<'_> {
         naming.unwrap_or_default()
     }
 
-    /// The original's variables have short names that other programs may use, too. So invalid values are errors only if
-    /// Kubernetes is a discovery source.
+    /// Reads the Kubernetes settings. Go Sidecar's variables have short names that other programs
+    /// may also use, so invalid values are errors only if Kubernetes is a discovery source.
     pub(super) fn kubernetes(&mut self) -> KubernetesConfig {
         let error_count = self.errors.len();
         let (server, has_tls) = self.kubernetes_server();
@@ -92,7 +93,7 @@ impl Reader<'_> {
     /// Returns the API server, and whether it has TLS.
     fn kubernetes_server(&mut self) -> (Address, bool) {
         let (host, port) = (self.get(&K8S_KUBE_API_IP), self.get(&K8S_KUBE_API_PORT));
-        // Unused settings are printed although they are invalid.
+        // Hide credentials: if Kubernetes is unused, even an invalid value is printed.
         let setting = self.setting(&K8S_KUBE_API_IP);
         setting.value = without_credentials(&setting.value);
         let of_pod = [POD_HOST, POD_PORT].map(|name| self.environment.get(name).cloned());

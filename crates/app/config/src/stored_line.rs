@@ -1,4 +1,5 @@
-//! The join line in the state directory as a source of settings. It stands for `SIDECAR_JOIN` unless the settings have a key.
+//! The join line in the state directory as a source of settings. It acts as `SIDECAR_JOIN` unless
+//! the settings have a gossip key.
 
 use std::{collections::BTreeMap, io, path::Path};
 
@@ -8,7 +9,8 @@ use super::{
     Config, ConfigError, Flags, HIDDEN, Purpose, UserDirectories, ValueOrigin, variables::JOIN,
 };
 
-/// Returns the line in a state directory, as [`keys::store::join_line_file::read`] does.
+/// A function that reads the join line from a state directory, like
+/// [`keys::store::join_line_file::read`].
 pub type ReadLine<'a> = &'a dyn Fn(&Path) -> io::Result<Option<JoinToken>>;
 
 impl Config {
@@ -46,7 +48,7 @@ impl Config {
                 config
             }
             Ok(Some(_)) => resolve(environment)?,
-            // The directory may be another user's, or be none.
+            // The directory may belong to another user, or not be a directory at all.
             Err(error) if error.raw_os_error().is_some() => {
                 let mut config = resolve(environment)?;
                 if !has_key && directory.join(LINE_FILE).exists() {
@@ -56,7 +58,7 @@ impl Config {
                 return Ok(config);
             }
             Err(_) if has_key => resolve(environment)?,
-            // Without its line, the agent would gossip in plain text.
+            // Fail, because without its join line the agent would gossip in plain text.
             Err(error) => {
                 let expected = format!(
                     "a join line, but {error}; delete the file, start the agent and use `sidecar join`"

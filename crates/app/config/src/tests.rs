@@ -500,7 +500,7 @@ fn passwords_in_urls_are_never_printed() {
     for name in addresses {
         assert_hidden(name, "me:secret@web:1");
     }
-    // The node name is public.
+    // Skip the node name, which is public.
     let names = VARIABLES.iter().flat_map(row::Variable::names);
     for name in names.filter(|name| *name != NODE_NAME.name()) {
         for password in ["secret", "se/secret", "se,secret", "secret,secret"] {

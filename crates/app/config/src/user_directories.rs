@@ -1,9 +1,11 @@
-//! The directories of an agent without root, in place of `/var/lib/sidecar` and `/run/sidecar`.
+//! The directories that a non-root agent uses in place of `/var/lib/sidecar` and `/run/sidecar`.
 //!
-//! They follow the XDG Base Directory Specification, and are named after the gossip port, which no two agents of a host share.
-//! A lock keeps apart those that share a home directory from different hosts or network namespaces.
+//! They follow the XDG Base Directory Specification, and are named after the gossip port, which no
+//! two agents of a host share. A lock separates agents that share a home directory from different
+//! hosts or network namespaces.
 //!
-//! They only replace a default that is of no use to the agent. If they are unusable too, the agent starts with the default.
+//! They only replace a default that the agent cannot use. If they are unusable too, the agent
+//! starts with the default.
 
 use std::{
     collections::BTreeMap,
@@ -23,7 +25,7 @@ use super::{
     variables::{BIND_IP, HAPROXY_DIR, STATE_DIR},
 };
 
-/// Origin of such a directory, as `sidecar config` and the API show it.
+/// The origin that `sidecar config` and the API show for a setting that uses a user directory.
 pub const ORIGIN: &str = "default without root";
 
 /// The directories that replace the defaults. Those that are `None` replace nothing.
@@ -33,7 +35,7 @@ pub struct UserDirectories {
     pub state: Option<PathBuf>,
     /// For `SIDECAR_HAPROXY_DIR`.
     pub haproxy: Option<PathBuf>,
-    /// One for each directory that was rejected.
+    /// One warning for each directory that was rejected.
     pub warnings: Vec<String>,
 }
 
@@ -47,7 +49,7 @@ struct Candidates {
 /// What this process can read in a state directory.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum ReadableState {
-    /// There is no state, or it is that of another user's agent, whose secrets are unreadable.
+    /// There is no state, or it belongs to another user's agent and its secrets are unreadable.
     Nothing,
     /// The state of an agent without a join line.
     WithoutKeys,
@@ -56,14 +58,14 @@ enum ReadableState {
 }
 
 impl UserDirectories {
-    /// Returns the directories of an agent that this process would start with `config`, which is `None` if it is invalid.
-    /// Changes nothing.
+    /// Returns the directories that an agent started by this process would use. `config` returns
+    /// its configuration, or `None` if that is invalid. Creates nothing.
     pub(super) fn find(
         is_root: bool,
         config: impl FnOnce() -> Option<Config>,
         environment: &BTreeMap<String, String>,
     ) -> Self {
-        // `sudo` may keep the variables of its caller.
+        // Root never uses user directories: `sudo` may keep its caller's variables.
         if is_root {
             return Self::default();
         }
@@ -86,7 +88,8 @@ impl UserDirectories {
         found
     }
 
-    /// A user without a writable home directory gets no warning, as that is usual for services and containers.
+    /// Returns the first usable candidate. A user without a writable home directory gets no
+    /// warning, as that is usual for services and containers.
     fn first_usable(&mut self, variable: &str, candidates: Vec<PathBuf>) -> Option<PathBuf> {
         candidates.into_iter().find(|path| {
             let existing = private_directory::exists(path);
@@ -97,8 +100,8 @@ impl UserDirectories {
         })
     }
 
-    /// Creates the directories, and locks them until the files are dropped. Returns them without those for which that
-    /// fails.
+    /// Creates the directories, and locks them until the returned files are dropped. The returned
+    /// set omits directories for which that fails.
     pub fn lock(&self) -> (Self, Vec<File>) {
         let (mut locked, mut locks) = (self.clone(), Vec::new());
         for (variable, directory) in [
@@ -117,8 +120,9 @@ impl UserDirectories {
         (locked, locks)
     }
 
-    /// Returns whether a command may keep gossip keys in the user's directory while no agent runs. Where the default exists,
-    /// the user probably means the agent of root, and a new key would create a second cluster.
+    /// Returns whether a command may store gossip keys in the user's directory while no agent runs.
+    /// If the default directory exists, the user probably means root's agent, and a new key would
+    /// create a second cluster.
     pub fn may_hold_keys(&self) -> bool {
         let has_keys = |path: &PathBuf| ReadableState::of(path) == ReadableState::Keys;
         self.state.as_ref().is_some_and(has_keys) || !Path::new(STATE_DIR.variable.default).exists()
@@ -138,7 +142,7 @@ impl Candidates {
         let uses_haproxy_dir =
             config.proxy == Kind::Haproxy && config.haproxy.mode == HaproxyMode::Runtime;
         if uses_haproxy_dir && config.is_unset(HAPROXY_DIR.name()) {
-            // Only the sessions of systemd have a runtime directory.
+            // Only systemd login sessions have a runtime directory.
             let runtime = base(environment, "XDG_RUNTIME_DIR").map(|base| base.join("sidecar"));
             let (bases, name) = (runtime.iter().chain(&state_home), format!("haproxy-{port}"));
             candidates
@@ -170,11 +174,12 @@ impl ReadableState {
         Self::Nothing
     }
 
-    /// Returns whether an unwritable default with this state is replaced by a directory with the state `own`.
+    /// Returns whether the user's directory, with state `own`, should replace an unwritable default
+    /// directory with this state.
     fn yields_to(self, own: Self) -> bool {
         match self {
             Self::Nothing => true,
-            // One start of an agent by root must not take the user's agent out of its cluster.
+            // Starting an agent once as root must not take the user's agent out of its cluster.
             Self::WithoutKeys => own == Self::Keys,
             Self::Keys => false,
         }
@@ -217,13 +222,14 @@ impl Config {
             .then(|| bind_address::loopback(bind_ip))
     }
 
-    /// The agent of a user serves the programs of that user. One that is set up for the whole host also has to serve its containers.
+    /// Whether the agent may fall back to loopback. A user's agent serves only that user's
+    /// programs, whereas a system-wide agent must also serve containers.
     fn accepts_loopback(&self) -> bool {
         self.user_directories.state.is_some() && self.is_unset(BIND_IP.name())
     }
 }
 
-/// Returns the directory below which this program keeps the state of a user.
+/// Returns sidecar's directory below the user's XDG state directory.
 pub fn state_home(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
     let in_home = || Some(base(environment, "HOME")?.join(".local/state"));
     Some(
@@ -233,7 +239,8 @@ pub fn state_home(environment: &BTreeMap<String, String>) -> Option<PathBuf> {
     )
 }
 
-/// The specification ignores relative paths. Commands get the path as a setting, so it has to be valid as one.
+/// Returns the base directory in variable `name`. The XDG specification ignores relative paths, and
+/// the path must also be valid as a setting, because commands receive it as one.
 fn base(environment: &BTreeMap<String, String>, name: &str) -> Option<PathBuf> {
     let path = environment.get(name)?;
     let is_valid = path.starts_with('/') && ConfigError::of_odd_character(name, path).is_none();

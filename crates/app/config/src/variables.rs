@@ -127,7 +127,8 @@ table! {
         .help("Threads of the built-in proxy, up to 256; 0 for one per processor");
     PROXY_RESPONSE_TIMEOUT: Duration = row("SIDECAR_PROXY_RESPONSE_TIMEOUT", "60s", duration)
         .help("Time that the built-in proxy waits for response headers before it answers 504; 0 for no limit");
-    // The proxy process, which writes the log, has another working directory.
+    // The path must be absolute: the proxy process, which writes the log, has another working
+    // directory.
     PROXY_ACCESS_LOG: Option<PathBuf> = row("SIDECAR_PROXY_ACCESS_LOG", "", absolute_path)
         .help("Access log of the built-in proxy: a file with one JSON object per line for each request in mode http \
                or ws; none if empty");
@@ -218,7 +219,7 @@ table! {
     SERVICES_NAME_LABEL: String = row("SERVICES_NAME_LABEL", "ServiceName",
         |text| one(text, "the name of a label", non_empty))
         .help("For docker_label: label with the service name; a container without it is named by its image reference");
-    // Compiled only if SERVICES_NAMER selects it.
+    // The regex is compiled only if SERVICES_NAMER selects it.
     SERVICES_NAME_MATCH: String = row("SERVICES_NAME_MATCH", "", any_text)
         .help("For regex: expression whose first group is the service name; it is matched against the container's \
                name, which begins with a slash, such as ^/(.+)(-[0-9a-z]{7,14})$");
@@ -255,11 +256,11 @@ table! {
         .help("Path of the health check for services that specify none");
     GOSSIP_INTERVAL: Duration = row("SIDECAR_GOSSIP_INTERVAL", "200ms", interval)
         .help("Time between gossip rounds");
-    // 3 is the default of the original's gossip library.
+    // 3 is the default of Go Sidecar's gossip library.
     GOSSIP_MESSAGES: usize = row("SIDECAR_GOSSIP_MESSAGES", "15",
         |text| Ok(non_zero(number(text, 0..=1000)?).unwrap_or(3)))
         .help("Maximum number of packets to one host per round; 0 means 3");
-    // 79 s is the original's alive lifespan less 1 s.
+    // 79 s is Go Sidecar's lifespan of an alive record, minus 1 s.
     PUSH_PULL_INTERVAL: Duration = row("SIDECAR_PUSH_PULL_INTERVAL", "20s",
         |text| Ok(time_limit(text)?.unwrap_or(Duration::from_secs(79))))
         .help("Time between full state exchanges with a random host; 0 means 79s");
@@ -278,10 +279,10 @@ table! {
         .help("Log format: json for JSON lines, anything else for text");
 }
 
-/// Variables of the original program without an effect here. They cause a warning and no error, so that an existing
-/// environment file works as it is.
+/// Go Sidecar's variables that have no effect here. They cause a warning rather than an error, so
+/// that an existing environment file works unchanged.
 pub(super) const WITHOUT_EFFECT: &[&str] = &[
-    // The original reads it and never uses it.
+    // Go Sidecar reads this variable but never uses it.
     "SIDECAR_DEBUG",
     // Discovery follows events and never sleeps.
     "SIDECAR_DISCOVERY_SLEEP_INTERVAL",
@@ -289,7 +290,7 @@ pub(super) const WITHOUT_EFFECT: &[&str] = &[
     "ENVOY_LOGGING_LEVEL",
 ];
 
-/// Variable that only the operator's commands use; their help describes it.
+/// The variable with the agent's address. Only CLI commands use it, and their help describes it.
 pub const COMMAND_ADDRESS: &str = "SIDECAR_ADDR";
 
 /// Returns the variable with this name.
@@ -297,7 +298,7 @@ pub(super) fn find(name: &str) -> Option<&'static Variable> {
     VARIABLES.iter().find(|variable| variable.name == name)
 }
 
-/// Returns whether a setting has this name, or has had it.
+/// Returns whether `name` is the current or a former name of a setting.
 pub fn is_setting(name: &str) -> bool {
     let mut names = VARIABLES.iter().flat_map(Variable::names);
     names.any(|candidate| candidate == name)
@@ -357,7 +358,7 @@ pub fn help_text() -> String {
     common + &others
 }
 
-/// Returns a text between two others; nothing if it is empty.
+/// Returns `text` between `before` and `after`; an empty string if `text` is empty.
 fn enclosed(before: &str, text: &str, after: &str) -> String {
     match text {
         "" => String::new(),
@@ -408,7 +409,7 @@ mod tests {
         assert_eq!(before.lines().count(), 3 + 2 * COMMON.len());
     }
 
-    /// Compares the table in the page; `UPDATE_EXPECT=1 cargo test` updates it.
+    /// Checks the table in the documentation; `UPDATE_EXPECT=1 cargo test` updates it.
     #[test]
     fn documentation_lists_every_setting() {
         let path = concat!(

@@ -1,4 +1,4 @@
-//! Mistakes in the file of the service.
+//! Tests of errors in the service's environment file.
 
 use keys::rotation::new_key;
 
