@@ -1,4 +1,5 @@
-//! The operator's commands, and the guest on a laptop. They know a running agent only by its API and its files.
+//! The CLI commands, and the guest that runs on a laptop. They access a running agent only through
+//! its API and its files.
 
 mod api_client;
 pub mod commands;

@@ -22,7 +22,8 @@ use net::resolver::Resolver;
 use routes::Routes;
 use tokio::sync::watch;
 
-/// Maximum wait for the DNS names. The timeouts of resolv.conf usually end it earlier, with the reason.
+/// Timeout for resolving the DNS names. The timeouts of resolv.conf usually expire earlier, and
+/// give a reason.
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Services, checks and routes that an agent would derive from a file.
@@ -32,7 +33,7 @@ pub struct Preview {
     pub(crate) services: Vec<(Service, CheckStatus)>,
     /// Routes if all checks pass, without the services of other hosts.
     pub(crate) routes: Routes,
-    /// Remarks on questionable settings of the services.
+    /// Warnings about questionable settings of the services.
     pub(crate) remarks: Vec<String>,
 }
 
@@ -100,7 +101,7 @@ fn free_service_port(instances: &[Instance]) -> u16 {
     ports.find(|port| !taken.contains(port)).unwrap_or(10080)
 }
 
-/// Returns the remark on a service without a ServicePort; `free` is a port to suggest.
+/// Returns the warning for a service without a ServicePort; `free` is a port to suggest.
 fn unrouted(service: &Service, free: u16) -> Option<String> {
     let tcp = |port: &&Port| port.protocol() == Some(Protocol::Tcp);
     let mut ports = service.port_list().iter().filter(tcp);

@@ -149,7 +149,8 @@ impl Connection {
         }
         let token = match (&self.token_file, given, variable("SIDECAR_API_TOKEN")) {
             (Some(path), ..) => Some(read_token("--token-file", path)),
-            // The agent of this host requires none from local programs, and its file may be unreadable for this user.
+            // The local agent requires no token from local clients, and this user may be unable to
+            // read its token file.
             (None, None, _) => None,
             (None, _, Some(token)) => Some(usable_token("SIDECAR_API_TOKEN", token)),
             (None, _, None) => {
@@ -356,7 +357,7 @@ mod tests {
         };
         let by_flag = by_flag.place(&environment(&both), &[]);
         for (place, expected) in [
-            // The agent of this host needs none.
+            // The local agent needs no token.
             (place(None, &both), None),
             (remote(&both), Some("Bearer of-the-variable")),
             (remote(&[by_file]), Some("Bearer of-the-file")),

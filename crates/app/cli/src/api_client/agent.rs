@@ -23,7 +23,7 @@ use super::{
 };
 use crate::terminal::text::printable;
 
-/// Maximum length of a document. A document with 100,000 instances is half as long.
+/// Maximum size of a response body. A response with 100,000 instances is half as large.
 const DOCUMENT_BYTES_MAX: usize = 64 * 1024 * 1024;
 /// Timeout for the connection and the response head; longer for commands that wait.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
@@ -34,7 +34,7 @@ const REFUSAL_BYTES_MAX: usize = 64 * 1024;
 /// Maximum size of a file with certificates, in bytes.
 const CERTIFICATES_BYTES_MAX: u64 = 4 << 20;
 
-/// Client of one agent.
+/// API client for one agent.
 #[derive(Debug, Clone)]
 pub(crate) struct Agent {
     /// Endpoint of the agent.
@@ -44,26 +44,26 @@ pub(crate) struct Agent {
 
 enum Method {
     Get,
-    /// With a JSON body, or none.
+    /// A POST request with an optional JSON body.
     Post(Option<String>),
 }
 
-/// Response of an agent, which should be a `T`.
+/// An agent's raw JSON response, which is expected to deserialise as `T`.
 #[derive(Debug)]
 pub(crate) struct Document<T> {
-    /// JSON, as received: with the keys that this version does not know.
+    /// The JSON as received, including keys that this version does not know.
     pub(crate) text: String,
     url: String,
     content: PhantomData<T>,
 }
 
 impl<T: DeserializeOwned> Document<T> {
-    /// Deserialises the document.
+    /// Deserialises the response.
     pub(crate) fn read(&self) -> Result<T, Error> {
         self.read_as()
     }
 
-    /// Deserialises the document as another type, such as one that keeps all keys.
+    /// Deserialises the response as another type, such as one that keeps all keys.
     pub(crate) fn read_as<U: DeserializeOwned>(&self) -> Result<U, Error> {
         sys::json::decode(&self.text).map_err(|error| {
             let problem = Problem::failed(
@@ -117,12 +117,12 @@ impl Agent {
         Ok(Subscription::new(response))
     }
 
-    /// Sends a query.
+    /// Sends a GET request.
     pub(super) async fn get<T>(&self, path: &str) -> Result<Document<T>, Error> {
         Ok(self.document(path, self.text(path, Method::Get, Duration::ZERO).await?))
     }
 
-    /// Sends a query that the agent may answer up to `patience` later than others.
+    /// Sends a GET request whose timeout is extended by `patience`.
     pub(super) async fn get_later<T>(
         &self,
         path: &str,
@@ -131,7 +131,7 @@ impl Agent {
         Ok(self.document(path, self.text(path, Method::Get, patience).await?))
     }
 
-    /// Sends a command, with a timeout that is `patience` longer than that of a query.
+    /// Sends a POST request without a body, whose timeout is extended by `patience`.
     pub(super) async fn command<T>(
         &self,
         path: &str,
@@ -165,7 +165,8 @@ impl Agent {
             .await
     }
 
-    /// Returns the head of a successful response, or else the agent's reason.
+    /// Sends a request. Returns the head of a successful response, or an error with the agent's
+    /// reason.
     async fn request(
         &self,
         path: &str,
@@ -296,7 +297,7 @@ pub(super) fn with_query(path: &str, query: &[(&str, Option<&str>)]) -> String {
     url
 }
 
-/// Extracts the message of an error document as one printable line.
+/// Extracts the message of a JSON error response as one printable line.
 fn message(document: &str) -> Option<String> {
     let value: serde_json::Value = sys::json::decode(document).ok()?;
     Some(printable(value.get("message")?.as_str()?))

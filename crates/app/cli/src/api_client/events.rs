@@ -9,8 +9,8 @@ use net::http_client::Answer;
 
 /// Read timeout of the event stream, after which the connection counts as lost: three heartbeat intervals of 15 s.
 const SILENCE_MAX: Duration = Duration::from_secs(45);
-/// Maximum length of an event in bytes, ten times that of a list of 10,000 hosts. A longer event is an error before
-/// it has ended.
+/// Maximum length of an event in bytes, ten times that of a list of 10,000 hosts. A longer event
+/// causes an error without waiting for its end.
 const EVENT_BYTES_MAX: usize = 32 * 1024 * 1024;
 
 /// One event.
@@ -77,7 +77,7 @@ impl Events {
         Ok(events)
     }
 
-    /// Returns the event that an empty line completes.
+    /// Handles one line. Returns the pending event if the line is empty, which ends an event.
     fn line_ended(&mut self, line: &str) -> Option<Event> {
         if line.is_empty() {
             let event = std::mem::take(&mut self.pending);

@@ -1,6 +1,7 @@
-//! The client with which commands find a running agent and read its API. Read `agent` first.
+//! The API client with which commands find a running agent and talk to it. Read `agent` first.
 //!
-//! Only this folder knows paths: `queries` and `orders` give `Agent` a method for each operation.
+//! Only this module knows the API's paths: `queries` and `orders` give `Agent` a method for each
+//! operation.
 
 pub(crate) mod address;
 pub(crate) mod agent;

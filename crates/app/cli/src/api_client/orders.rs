@@ -1,4 +1,5 @@
-//! The operations that change an agent or its cluster. Those on keys need a [`Proof`], whose file has the details of the order.
+//! The operations that change an agent or its cluster. Key operations need a [`Proof`], whose file
+//! holds the details of the request.
 
 use std::{fmt, time::Duration};
 
@@ -24,7 +25,7 @@ const FORGET_PATIENCE: Duration = Duration::from_secs(30);
 /// Time for a change of the keys to reach all hosts.
 const KEYS_PATIENCE: Duration = Duration::from_secs(60);
 
-/// Whether instances leave traffic or return to it. It is shown as the name of its command.
+/// Whether instances are taken out of traffic or returned to it. Displays as the command's name.
 #[derive(Debug, Clone, Copy)]
 pub(crate) enum DrainAction {
     Drain,
@@ -40,14 +41,15 @@ impl fmt::Display for DrainAction {
     }
 }
 
-/// The times of a drain or undrain; by default it lasts, and the agent answers at once.
+/// The timeouts of a drain or undrain. By default the drain does not expire, and the agent responds
+/// at once.
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct DrainTimes {
     /// Time after which the drain ends.
     pub(crate) timeout: Option<Duration>,
     /// Longest wait for the confirmations of all hosts.
     pub(crate) wait: Option<Duration>,
-    /// Longest wait after that for open connections to end.
+    /// Longest wait for open connections to close, after the confirmations.
     pub(crate) idle: Option<Duration>,
 }
 
@@ -144,7 +146,8 @@ impl Agent {
         self.command(&path, KEYS_PATIENCE).await
     }
 
-    /// Makes the `change` of the gossip keys that a flag of `join-token` names, `without` waiting for some hosts.
+    /// Changes the gossip keys. `change` is the name of a `join-token` flag; `without` lists hosts
+    /// not to wait for.
     pub(crate) async fn change_keys(
         &self,
         change: &str,
@@ -159,7 +162,8 @@ impl Agent {
     }
 }
 
-/// The proof has to live until the agent has answered: dropping it removes its file.
+/// Appends the proof parameter to `path`. The proof must live until the agent has responded:
+/// dropping it removes its file.
 fn with_proof(path: &str, proof: Option<&Proof>) -> String {
     format!("{path}?proof={}", proof.map_or("", |proof| &proof.text))
 }

@@ -1,4 +1,5 @@
-//! The operations that read from an agent. Those whose answer a command prints as JSON return a [`Document`].
+//! The operations that read from an agent. Those whose response a command prints as JSON return a
+//! [`Document`].
 
 use std::{
     net::{IpAddr, SocketAddr},
@@ -19,18 +20,18 @@ use sys::text::values::print_duration;
 
 use super::agent::{Agent, Document, with_query};
 
-/// Time that the agent may wait for its proxy process.
+/// Extra time for the agent to probe its proxy process.
 const PROBE_PATIENCE: Duration = Duration::from_secs(3);
-/// Extra time for an explanation: the agent may wait for its turn, and ask its engine or other hosts.
+/// Extra time for an explanation: the agent may wait for a permit, and query Docker or other hosts.
 const EXPLAIN_PATIENCE: Duration = Duration::from_secs(5);
-/// Extra time for the traffic and the problems: the agent waits for hosts that do not answer.
+/// Extra time for traffic statistics and problems: the agent waits for hosts that do not respond.
 const TRAFFIC_PATIENCE: Duration = Duration::from_secs(15);
-/// Extra time for the agent to reach all others about the data of services.
+/// Extra time for the agent to contact all other hosts about homes and data.
 pub(super) const HOMES_PATIENCE: Duration = Duration::from_secs(60);
-/// Maximum number of unhealthy instances whose evidence is fetched.
+/// Maximum number of unhealthy instances whose check failure is fetched.
 const FAILURES_MAX: usize = 8;
 
-/// A selection of instances; by default, all.
+/// A filter for instances; the default matches all.
 #[derive(Debug, Default)]
 pub(crate) struct Filter<'a> {
     pub(crate) service: Option<&'a str>,
@@ -38,12 +39,12 @@ pub(crate) struct Filter<'a> {
     pub(crate) status: Option<InstanceStatus>,
 }
 
-/// The end of a wait; by default, that one instance is healthy and routed.
+/// The condition to wait for; by default, that one instance is healthy and routed.
 #[derive(Debug, Default)]
 pub(crate) struct Goal<'a> {
     pub(crate) version: Option<&'a str>,
     pub(crate) count: Option<u16>,
-    /// Whether the instances are to be out of traffic instead.
+    /// Whether to wait until the instances get no traffic instead.
     pub(crate) is_gone: bool,
 }
 
@@ -56,12 +57,12 @@ impl Agent {
         self.get("/api/v2/settings").await?.read()
     }
 
-    /// Fetches the status of the agent's parts.
+    /// Fetches the status of the agent's components.
     pub(crate) async fn local(&self) -> Result<Local, Error> {
         self.get("/api/v2/local").await?.read()
     }
 
-    /// The same, after the agent has tested its proxy process.
+    /// Like [`Self::local`], but makes the agent probe its proxy process first.
     pub(crate) async fn probed(&self) -> Result<Local, Error> {
         self.get_later("/api/v2/local?probe=true", PROBE_PATIENCE)
             .await?
@@ -144,7 +145,7 @@ impl Agent {
         self.get(&path).await?.read()
     }
 
-    /// Fetches the evidence of the failed checks of unhealthy instances, as far as their hosts answer.
+    /// Fetches why the health checks of unhealthy instances failed, for those whose hosts respond.
     pub(crate) async fn failures(&self, instances: &[&Instance]) -> Failures {
         let mut failures = Failures::new();
         let unhealthy = instances.iter().filter(|instance| instance.is_unhealthy());
@@ -158,7 +159,7 @@ impl Agent {
         failures
     }
 
-    /// Fetches the meanings of a name on the agent's host.
+    /// Looks up a name as a service and as a container on the agent's host.
     pub(crate) async fn named(&self, name: &str) -> Result<Named, Error> {
         let path = format!("/api/v2/names/{}", path_segment(name));
         self.get(&path).await?.read()
@@ -169,7 +170,7 @@ impl Agent {
         self.get_later(&path, EXPLAIN_PATIENCE).await?.read()
     }
 
-    /// Waits until all hosts confirm the goal for the instances with this name or ID.
+    /// Waits until all hosts confirm that the instances with this name or ID meet `goal`.
     pub(crate) async fn wait(
         &self,
         selector: &str,
@@ -218,20 +219,22 @@ impl Agent {
         self.get_later(&path, TRAFFIC_PATIENCE).await
     }
 
-    /// Fetches the calls of the last minute, without extra time for hosts that do not answer.
+    /// Fetches the traffic of the last minute, without extra time for hosts that do not respond.
     #[cfg(target_os = "linux")]
     pub(crate) async fn recent_traffic(&self, service: &str) -> Result<TrafficSummary, Error> {
         let path = with_query("/api/v2/traffic", &[("service", Some(service))]);
         self.get(&path).await?.read()
     }
 
-    /// Fetches the homes for a decision; `None` if the agent is of an earlier version. It `probes` whether they answer.
+    /// Fetches the homes; `None` if the agent is of an earlier version. With `probes`, the agent
+    /// also checks whether each home host responds.
     pub(crate) async fn homes(&self, probes: bool) -> Result<Option<Homes>, Error> {
         let path = format!("/api/v2/homes?probe={probes}");
         read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
     }
 
-    /// Fetches what other hosts have of a project; `None` if the agent is of an earlier version.
+    /// Fetches each host's inventory of a project's data; `None` if the agent is of an earlier
+    /// version.
     pub(crate) async fn inventories(&self, project: &str) -> Result<Option<Inventories>, Error> {
         let path = format!("/api/v2/inventories/{}", percent_encoded(project));
         read_if_known(self.get_later(&path, HOMES_PATIENCE).await)
@@ -253,7 +256,7 @@ fn read_if_known<T: DeserializeOwned>(
     }
 }
 
-/// Encodes a word as a segment of a path, including its dots: `.` and `..` would be resolved.
+/// Percent-encodes a path segment, including dots, because `.` and `..` would be resolved.
 fn path_segment(word: &str) -> String {
     percent_encoded(word).replace('.', "%2E")
 }

@@ -1,20 +1,21 @@
-//! The wait for an agent that starts or restarts.
+//! Retries requests while an agent starts or restarts.
 
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 
-/// The limits of the repetitions of a request.
+/// The retry policy for a request.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Retry {
     /// Time after which an error is final. An attempt is never cut short.
     pub(crate) within: Duration,
-    /// Pause between two attempts.
+    /// Delay between two attempts.
     pub(crate) interval: Duration,
 }
 
 impl Retry {
-    /// Repeats an attempt while there is time and its error `is_passing`. Returns the last outcome.
+    /// Retries `attempt` until the deadline, as long as `is_passing` considers its error transient.
+    /// Returns the last result.
     pub(crate) async fn run<T, E>(
         self,
         mut attempt: impl AsyncFnMut() -> Result<T, E>,

@@ -1,4 +1,4 @@
-//! The agent of a rollout: that of this host, by its API.
+//! Implements the agent operations that a rollout needs, through the local agent's API.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -16,9 +16,9 @@ use crate::api_client::{
     queries::{Filter, Goal},
 };
 
-/// Extra time for the agent to ask the hosts that grant a turn.
+/// Extra time for the agent to ask the hosts that grant the deploy lock.
 const TURN_PATIENCE: Duration = Duration::from_secs(30);
-/// Extra time for the agent to ask its engine, and then all hosts for their calls.
+/// Extra time for the agent to query Docker, and then all hosts for their traffic statistics.
 const ENGINE_PATIENCE: Duration = Duration::from_secs(15);
 
 impl Agent {
@@ -33,7 +33,7 @@ impl Agent {
             .map(drop)
     }
 
-    /// The only note that an agent with version 0.6.0 takes.
+    /// Records a finished deploy and its commit: the only deploy report that a 0.6.0 agent accepts.
     pub(crate) async fn note_commit(
         &self,
         project: &str,

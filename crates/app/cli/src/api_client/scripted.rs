@@ -34,7 +34,7 @@ impl Script {
         Self::status(200, body)
     }
 
-    /// Adds a document at this path below `/api/v2`.
+    /// Adds a JSON response for this path below `/api/v2`.
     #[must_use]
     pub(crate) fn v2(self, path: &str, body: &str) -> Self {
         self.at(&format!("/api/v2/{path}"), 200, body)

@@ -20,7 +20,7 @@ use sys::programs::command::SECRETS;
 use super::{address::Connection, agent::Agent};
 use crate::terminal::text::printable;
 
-/// Document with the agent's settings.
+/// The settings that a running agent reports.
 #[derive(Debug, Clone, Deserialize)]
 pub(crate) struct Settings(pub(crate) schema::Settings);
 
@@ -38,8 +38,8 @@ impl Settings {
         }
     }
 
-    /// Returns the agent's configuration, without its keys and tokens. Variables that are no settings, such as those
-    /// of a pod, come from `environment`.
+    /// Returns the agent's configuration, without its keys and tokens. Variables that are not
+    /// settings, such as those of a pod, come from `environment`.
     ///
     /// # Errors
     /// If the agent has another version with settings that this version cannot parse.
@@ -186,7 +186,7 @@ pub(crate) mod tests {
 
     use super::*;
 
-    /// Returns the settings document of an agent with these variables.
+    /// Returns the `/api/v2/settings` response of an agent with these variables.
     pub(crate) fn document(variables: &[(&str, &str)]) -> String {
         print::document(&config(variables))
     }

@@ -1,17 +1,18 @@
-//! Warning for the readers of an agent that no changes reach.
+//! Warns the user if the agent's catalog may be stale because it receives no updates.
 
 use api::schema::Overview;
 
 use crate::terminal::output::tell;
 
-/// Warns on standard error, if that applies.
+/// Prints a warning on standard error if the agent's catalog may be stale.
 pub(crate) fn warn(overview: &Overview) {
     if let Some(stale) = overview.status.staleness() {
         tell(&stale.to_string());
     }
 }
 
-/// Adds `"stale":true` to a JSON object with other keys, if that applies. Programs do not read standard error.
+/// Adds `"stale":true` to a non-empty JSON object if the catalog may be stale, because scripts do
+/// not read standard error.
 pub(crate) fn marked(document: &str, overview: &Overview) -> String {
     match overview.status.staleness() {
         Some(_) => document.replacen('{', r#"{"stale":true,"#, 1),

@@ -1,7 +1,8 @@
-//! The word with which `wait`, `drain`, `undrain` and `explain` name instances. The name or the full ID of a container is
-//! replaced by its ID as an instance.
+//! Resolves the argument with which `wait`, `drain`, `undrain` and `explain` select instances. A
+//! container's name or full ID is replaced by its instance ID.
 //!
-//! A name that a service and a container share means the service. Only the container's own host knows its name.
+//! A name that a service and a container share means the service. Only the container's own host
+//! knows its name.
 //!
 //! If the choice between the two matters, a message gives the container's ID.
 
@@ -11,11 +12,11 @@ use api_types::selection::{FULL_ID_CHARS, SHORT_ID_CHARS, short_id};
 use super::agent::Agent;
 use crate::terminal::output::tell;
 
-/// Hint for a word that selects nothing.
+/// Hint for an argument that matches nothing.
 pub(crate) const ONLY_LOCAL_NAMES: &str =
     "container names work only on the container's own host, so use the ID on other hosts";
 
-/// A word of the user, and what it is the name of.
+/// A command-line argument, with the service and container that it names.
 #[derive(Debug)]
 pub(crate) struct Subject<'a> {
     word: &'a str,
@@ -23,7 +24,8 @@ pub(crate) struct Subject<'a> {
 }
 
 impl<'a> Subject<'a> {
-    /// Finds the meaning of a word, and tells the user if it has two, or if containers cannot be looked up.
+    /// Resolves an argument, and tells the user if it is ambiguous, or if containers cannot be
+    /// looked up.
     pub(crate) async fn of(agent: &Agent, word: &'a str) -> Self {
         let subject = Self::look_up(agent, word).await;
         if let Some(notice) = subject.notice() {
@@ -32,17 +34,18 @@ impl<'a> Subject<'a> {
         subject
     }
 
-    /// The same without a message.
+    /// Like [`Self::of`], but prints no message.
     pub(crate) async fn look_up(agent: &Agent, word: &'a str) -> Self {
         let mut named = Named::default();
         if !is_id(word) && word.parse::<u16>().is_err() {
-            // An older agent knows no containers. The command's own request reports other failures.
+            // Ignore errors: an older agent cannot look up containers, and the command's own
+            // request reports other failures.
             named = agent.named(word).await.unwrap_or_default();
         }
         Self { word, named }
     }
 
-    /// Returns the container that the word means.
+    /// Returns the container that the argument selects, unless it selects a service.
     pub(crate) fn container(&self) -> Option<&Container> {
         // The service of a container that has just started may not be announced yet.
         let is_service =
@@ -50,12 +53,12 @@ impl<'a> Subject<'a> {
         self.namesake().filter(|container| !is_service(container))
     }
 
-    /// Returns the container with this name, even if the word means a service.
+    /// Returns the container with this name, even if the argument selects a service.
     pub(crate) fn namesake(&self) -> Option<&Container> {
         self.named.container.as_ref()
     }
 
-    /// Returns the container that had this name until its removal, unless the word means a service.
+    /// Returns the removed container that had this name, unless the argument selects a service.
     pub(crate) fn removed(&self) -> Option<&Container> {
         let removed = self.named.removed.as_ref();
         removed.filter(|container| self.named.instances == 0 && container.service != self.word)
@@ -66,7 +69,7 @@ impl<'a> Subject<'a> {
         !is_id(self.word) && self.named.instances == 0 && self.namesake().is_none()
     }
 
-    /// Returns the name of a service, or the ID of an instance or its beginning.
+    /// Returns a service name, or an instance ID or a prefix of one.
     pub(crate) fn selector(&self) -> &str {
         match self.container() {
             Some(container) => &container.id,
@@ -75,12 +78,13 @@ impl<'a> Subject<'a> {
         }
     }
 
-    /// Returns the ID of the container that the word may mean, whether that is an instance or not.
+    /// Returns the ID of the container that the argument may select, whether or not it is an
+    /// instance.
     pub(crate) fn container_id(&self) -> Option<&str> {
         Some(self.selector()).filter(|selector| is_id(selector))
     }
 
-    /// Like [`Self::selector`], but keeps the name of a container that is no instance.
+    /// Like [`Self::selector`], but keeps the name of a container that is not an instance.
     pub(crate) fn announced_selector(&self) -> &str {
         match self.container() {
             Some(Container { status: None, .. }) => self.word,
@@ -105,7 +109,7 @@ impl<'a> Subject<'a> {
     }
 }
 
-/// Whether a word is the ID of a container in one of the two forms that engines print.
+/// Whether `word` is a container ID in the short or full form that Docker prints.
 fn is_id(word: &str) -> bool {
     [SHORT_ID_CHARS, FULL_ID_CHARS].contains(&word.len())
         && word.bytes().all(|byte| byte.is_ascii_hexdigit())

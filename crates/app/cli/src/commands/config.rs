@@ -33,7 +33,8 @@ pub async fn print_config(
     let has_failed = findings.iter().any(|finding| finding.state == Mark::Failed);
     let agent = LocalAgent::find().await;
     let outcome = match &service {
-        // An ignored join line is no invalid value, but the agent would not join its cluster.
+        // An ignored join line is not an invalid value, but fail anyway: the agent would not join
+        // its cluster.
         Some(service) if has_failed => service.resolve().and(Err(Vec::new())),
         Some(service) => service.resolve(),
         None => agent
@@ -80,7 +81,7 @@ fn reachable(config: Config) -> Result<Config, Vec<ConfigError>> {
     }
 }
 
-/// Returns findings as the further lines of an error.
+/// Formats findings as the continuation lines of an error message.
 fn lines(findings: &[Finding]) -> String {
     let output = Output::stderr();
     indented(findings.iter().map(|step| finding::line(step, &output)))

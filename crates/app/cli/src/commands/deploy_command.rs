@@ -47,12 +47,12 @@ pub enum DeployCommand {
 }
 
 impl DeployCommand {
-    /// Runs the command to its end.
+    /// Runs the command to completion.
     ///
     /// # Errors
     /// If the command fails.
     pub fn run<'a>(&'a self, output: &'a mut Output) -> LocalBoxFuture<'a, Result<Exit, Error>> {
-        // Without the box, the calling crate would compile the commands a second time.
+        // Boxed, so that the calling crate does not compile the commands' futures a second time.
         Box::pin(async move {
             match self {
                 #[cfg(target_os = "linux")]

@@ -86,7 +86,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
 }
 
-/// Adds further events, in the order of time. Those of a host come with each of its services.
+/// Merges `others` into `events` in time order, skipping duplicates: a host's events are returned
+/// with each of its services.
 fn add_events(events: &mut Vec<ClusterEvent>, mut others: Vec<ClusterEvent>) {
     others.retain(|other| events.iter().all(|known| known.event != other.event));
     for other in others {
@@ -164,7 +165,8 @@ fn summary(incident: &Incident, output: &Output) -> String {
         } => match (previous, status) {
             (Status::Unknown, Status::Unknown) => "started",
             (Status::Unknown, Status::Unhealthy) => "not ready yet",
-            // The events of a dead host's instances are not listed.
+            // A tombstone always means removal here, as the events of a dead host's instances are
+            // not listed.
             (_, Status::Tombstone) if output.is_terminal() => "gone",
             (_, Status::Tombstone) => "removed",
             (Status::Tombstone, _) => {

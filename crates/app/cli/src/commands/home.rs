@@ -1,4 +1,4 @@
-//! `sidecar home`: shows or names the host that has the data of a service.
+//! `sidecar home`: shows or sets a service's home, the host that has its data.
 
 use api::schema::{Home, HomeChange, Homes, Instance, encode};
 use catalog::HomeReason;
@@ -146,12 +146,13 @@ async fn show(
     Ok(Exit::Ok)
 }
 
-/// Such an instance gets callers on any host.
+/// Whether the instance belongs to a project but has no data, so that it gets traffic on any host.
 fn is_without_data(instance: &Instance) -> bool {
     instance.project.as_ref().is_some_and(|part| !part.data)
 }
 
-/// Whether the engine of a home shows such a container, as after `sidecar compose --off`. It is no instance.
+/// Whether the home host runs the service with plain Compose, as after `sidecar compose --off`.
+/// Such a container is not an instance.
 async fn runs_with_plain_compose(agent: &Agent, home: &Home) -> bool {
     let Some((project, name)) = home.service.rsplit_once('/') else {
         return false;
@@ -181,7 +182,7 @@ fn other_copies(instances: &[Instance], service: &str, home: &str) -> Vec<String
     hosts.filter(|host| host != home).collect()
 }
 
-/// Says what a decision has changed, and how to undo it.
+/// Describes a change of home, and how to undo it.
 pub(super) fn report(change: &HomeChange, instances: &[Instance]) -> Vec<String> {
     let service = &change.service;
     let mut lines = Vec::new();

@@ -1,6 +1,8 @@
-//! The agent and the terminal of this host, as the crates `compose` and `fleet` use them.
+//! Implements the interfaces through which the crates `compose` and `fleet` use this host's agent
+//! and terminal.
 //!
-//! Each request looks for the agent again, since a session outlives the agent's restart in a join.
+//! Each request looks up the agent again, since a session outlives the agent's restart during a
+//! join.
 
 use std::time::Duration;
 
@@ -24,19 +26,20 @@ use crate::{
     terminal::{finding, output::tell, text::printable_log},
 };
 
-/// The wait for an agent that has just started.
+/// Retry policy for an agent that has just started.
 const START: Retry = Retry {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(100),
 };
 
-/// The agent refuses to forget a home until it has noticed that the service is gone.
+/// Retry policy for forgetting a home, which the agent refuses until it has noticed that the
+/// service is gone.
 const FORGET: Retry = Retry {
     within: Duration::from_secs(10),
     interval: Duration::from_millis(200),
 };
 
-/// The wait for an agent that restarts during a deploy.
+/// Retry policy for an agent that restarts during a deploy.
 const RESTART: Retry = Retry {
     within: Duration::from_secs(60),
     interval: Duration::from_millis(200),
@@ -79,7 +82,7 @@ impl Cluster for Connection {
             return Err(problem.into());
         };
         let all = agent.instances().await?;
-        // The agent sees the end of a job only in Docker.
+        // Job locks need Docker discovery, the only way in which the agent sees a job exit.
         let has_locks = directory.locks && {
             let local = agent.local().await?;
             local.sources.contains_key(SourceName::Docker.as_str())
@@ -132,7 +135,8 @@ impl Member for Connection {
             Ok(overview) if overview.status.ready => Ok(overview),
             other => Err(Box::new(other)),
         };
-        // The check says what an agent still waits for.
+        // If the agent is still not ready, continue: the preflight check reports what it is waiting
+        // for.
         let overview = START
             .run(ready, |answer| answer.is_ok())
             .await
@@ -184,7 +188,8 @@ impl Member for Connection {
 
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error> {
         let agent = Agent::of(self)?;
-        // The traffic covers the last minute, and the ports the whole life of a container that still runs.
+        // The traffic statistics cover only the last minute; `called_ports` covers the whole life
+        // of a running container.
         let traffic = agent.recent_traffic(service).await?.services;
         let mut instances = traffic.iter().flat_map(|service| &service.instances);
         let has_answered = instances.any(|calls| calls.id == id && calls.total > calls.errors);
@@ -207,7 +212,7 @@ impl Member for Connection {
                 is_away,
             )
             .await;
-        // An older agent lacks the path.
+        // An older agent lacks this endpoint.
         if let Some(error) = noted.as_ref().err().filter(|error| !error.is_not_found()) {
             tell(&format!(
                 "the agent cannot record this deploy, so a service that fails later may go \

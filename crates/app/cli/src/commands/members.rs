@@ -47,9 +47,9 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         return Ok(Exit::Ok);
     }
     let failing = Failing::glance(&agent).await;
-    // Older agents lack this document.
+    // Older agents lack this endpoint.
     let admissions = agent.admissions().await.unwrap_or_default();
-    // An expelled host stands in the table of expulsions alone.
+    // List an expelled host only in the table of expulsions.
     let is_expelled = |name: &str| admissions.expulsions.iter().any(|one| one.name == name);
     hosts
         .hosts
@@ -94,14 +94,15 @@ fn heard(host: &Host, now: &str) -> String {
     match &host.last_heard {
         _ if host.own => "itself".to_owned(),
         Some(time) => age(time, now),
-        // Only other hosts announce its instances.
+        // The host has no agent; other hosts announce its instances.
         None if host.state == HostState::Alive && host.address.is_none() => "never".to_owned(),
         None if host.state == HostState::Alive => "now".to_owned(),
         None => "unknown".to_owned(),
     }
 }
 
-/// Says what the counts of a host's instances do not show.
+/// Returns the TROUBLE cell: instances that are down, or failing traffic, which the other counts do
+/// not show.
 fn trouble(host: &Host, failing: &Failing) -> String {
     match host.instances.down {
         0 => failing.at_host(&host.name).unwrap_or_default(),
@@ -126,7 +127,7 @@ fn version(host: &Host, all: &[Host]) -> String {
 
 fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
     let troubles = Vec::from_iter(hosts.iter().map(|host| trouble(host, failing)));
-    // Most clusters have neither.
+    // Most clusters need none of these optional columns.
     let has_trouble = troubles.iter().any(|trouble| !trouble.is_empty());
     let has_keys = hosts.iter().any(|host| !host.fingerprint.is_empty());
     let has_places = hosts.iter().any(|host| !place(host).is_empty());
@@ -158,7 +159,8 @@ fn table(hosts: &[Host], now: &str, failing: &Failing) -> Table {
     table
 }
 
-/// Returns a table each of the guests, the open invitations and the expulsions, if there are any.
+/// Returns one table each for the guests, the open invitations and the expulsions, omitting empty
+/// ones.
 fn admission_tables(admissions: &Admissions) -> Vec<Table> {
     let mut guests = Table::new(["GUEST", "UNTIL", "SERVICES", "BY", "FINGERPRINT"]);
     for guest in admissions

@@ -1,7 +1,7 @@
-//! The operator's commands: they read the API of a running agent and print tables for people or JSON for programs.
+//! The CLI commands: they read the API of a running agent and print tables or JSON.
 //!
-//! One file per command. Each fetches documents (`api_client`), formats them in a pure function and writes the
-//! text once (`terminal`).
+//! One file per command. Each fetches API responses (`api_client`), formats them in a pure function
+//! and writes the text once (`terminal`).
 
 mod completions;
 #[cfg(target_os = "linux")]
@@ -92,7 +92,7 @@ pub enum ClientCommand {
     Complete(completions::Line),
 }
 
-/// Runs an endless command until Ctrl-C.
+/// Runs a long-lived command until Ctrl-C.
 async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> Result<Exit, Error> {
     tokio::select! {
         outcome = task => outcome,
@@ -103,8 +103,9 @@ async fn until_interrupted(task: impl Future<Output = Result<Exit, Error>>) -> R
     }
 }
 
-/// Runs a command to its end. `whole` returns the definition of the command line. `advice` is [`workstation_advice`], passed in
-/// so that the minimal build does not link the parser of `sidecar.yaml`.
+/// Runs a command to completion. `whole` returns the clap definition of the whole command line.
+/// `advice` is [`workstation_advice`], passed in so that the minimal build does not link the parser
+/// of `sidecar.yaml`.
 ///
 /// # Errors
 /// If the command fails.
@@ -115,7 +116,7 @@ pub fn run<'a>(
     advice: fn() -> Option<Problem>,
     output: &'a mut Output,
 ) -> LocalBoxFuture<'a, Result<Exit, Error>> {
-    // Without the box, the calling crate would compile the commands a second time.
+    // Boxed, so that the calling crate does not compile the commands' futures a second time.
     Box::pin(async move {
         let outcome = dispatch(command, agent, whole, advice, output).await;
         outcome.map_err(|error| match error.exit {

@@ -1,6 +1,8 @@
-//! Warning of `doctor` and `invite` about an API that answers at a public address without a token.
+//! The warning of `doctor` and `invite` about an API that is reachable at a public address without
+//! a token.
 //!
-//! It is not in the agent's register: a firewall may close the port, and the agent cannot see that.
+//! The agent does not register this as a problem: a firewall may close the port, and the agent
+//! cannot see that.
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
@@ -26,7 +28,7 @@ pub(super) async fn warn(agent: &Agent) {
 
 /// Returns the warning for the agent of this host, if it applies.
 pub(super) fn look(overview: &Overview, settings: &Settings) -> Option<Problem> {
-    // An older agent has only the setting.
+    // An older agent does not report `closed_to_public`, so check its setting too.
     let token_reads = settings
         .value("SIDECAR_API_TOKEN_READS")
         .and_then(parse_bool);
@@ -50,7 +52,8 @@ pub(super) fn look(overview: &Overview, settings: &Settings) -> Option<Problem> 
     Some(problem.run(format!("SIDECAR_HTTP_BIND={loopback}")))
 }
 
-/// Returns a public address that leads to a socket `bound` to this address, on a host with the addresses `own`.
+/// Returns a public address that reaches a socket bound to `bound`, on a host with the addresses
+/// `own`.
 fn public_address(bound: IpAddr, own: &[IpAddr], advertised: Option<IpAddr>) -> Option<IpAddr> {
     let bound = bound.to_canonical();
     if bound.is_loopback() {

@@ -1,4 +1,4 @@
-//! Text of `sidecar static check`. Pure.
+//! Text of `sidecar static check`. No I/O.
 
 use catalog::Port;
 use sys::text::counted;
@@ -8,7 +8,7 @@ use crate::{
     terminal::{output::Output, table::Table, text::printable_message},
 };
 
-/// Formats the services, routes and remarks of a static file. Empty tables are left out.
+/// Formats the services, routes and warnings of a static file. Empty tables are left out.
 pub fn preview_lines(preview: &Preview, output: &Output) -> Vec<String> {
     let mut announced = Table::new(["SERVICE", "ID", "HOST", "MODE", "PORTS", "CHECK"]);
     for (service, check) in &preview.services {

@@ -1,4 +1,5 @@
-//! Compose projects in commands: the services that a word selects, and the hint at mode http. Pure.
+//! Helpers for Compose projects: selecting services by an argument, and the hint about mode http.
+//! No I/O.
 
 use std::collections::BTreeMap;
 
@@ -13,14 +14,15 @@ const OTHER_PROTOCOLS: [u16; 14] = [
     25, 53, 389, 1433, 1883, 3306, 4222, 5432, 5672, 6379, 6432, 9092, 11211, 27017,
 ];
 
-/// Returns the project of a service, and its name there. Agents of 0.4.0 do not report the project.
+/// Splits a service's name into its project and its Compose service name. Agents of 0.4.0 do not
+/// report the project, so named ports also count as a sign of one.
 pub(super) fn split(service: &ServiceSummary) -> Option<(&str, &str)> {
     let is_in_project = service.project.is_some() || !service.named_ports.is_empty();
     service.name.rsplit_once('/').filter(|_| is_in_project)
 }
 
-/// Returns the names of the services that a word selects: the one with this name, or else those of the project with this name,
-/// or else those with this name in their projects.
+/// Returns the names of the services that `word` selects: the one with this name, or else those of
+/// the project with this name, or else those with this Compose service name.
 pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a str> {
     let project = word.strip_suffix('/').unwrap_or(word);
     let rules: [&dyn Fn(&ServiceSummary) -> bool; 3] = [
@@ -37,7 +39,7 @@ pub(super) fn select<'a>(word: &str, services: &'a [ServiceSummary]) -> Vec<&'a 
         .unwrap_or_default()
 }
 
-/// Names the hosts that keep a service in mode tcp, against the others.
+/// Names the hosts that run a service in mode tcp while the others use mode http.
 pub(super) fn lack_of_http(service: &ServiceSummary) -> Option<String> {
     let hosts = Vec::from_iter(service.tcp_hosts.iter().cloned());
     (!hosts.is_empty()).then(|| format!("--http is missing on {}", some_of(&hosts)))
@@ -63,7 +65,8 @@ pub(super) fn http_hints(all: &[ServiceSummary], is_shown: &dyn Fn(&str) -> bool
         let listed = some_of(&Vec::from_iter(
             services.iter().map(|(name, _)| name.to_string()),
         ));
-        // Only the operator knows which of several speak HTTP, unless some hosts have the mode already.
+        // With several services, only the operator knows which speak HTTP, unless some hosts
+        // already use that mode.
         let mixed = services
             .iter()
             .find(|(_, service)| !service.tcp_hosts.is_empty());
@@ -123,7 +126,7 @@ mod tests {
             ("blog/", "blog/db blog/web"),
             ("db", "blog/db shop/db"),
             ("shop/db", "shop/db"),
-            // The name of an image is no project.
+            // A part of an image name is not a project.
             ("grafana", ""),
             ("loki", ""),
         ] {

@@ -8,7 +8,7 @@ use sys::text::values::parse_duration;
 
 use super::drain::duration_up_to;
 
-/// Longest time that a flag may name.
+/// Maximum value of the duration flags.
 const DURATION_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Options of a deploy.

@@ -56,14 +56,14 @@ enum Status {
     Unhealthy,
     Unknown,
     Draining,
-    // It includes the instances that are down, as it does in the API.
+    // Includes the instances that are down, as it does in the API.
     #[value(name = "gone", aliases = ["tombstone", "removed"])]
     Tombstone,
     Down,
 }
 
 impl Status {
-    /// Returns the status in the API.
+    /// Returns the corresponding API status.
     fn word(self) -> InstanceStatus {
         match self {
             Self::Alive => InstanceStatus::Alive,
@@ -74,7 +74,7 @@ impl Status {
         }
     }
 
-    /// Whether it applies to an instance that the API lists for [`Self::word`].
+    /// Whether this filter matches an instance that the API lists for [`Self::word`].
     fn includes(self, instance: &Instance) -> bool {
         self != Self::Down || instance.down
     }
@@ -85,7 +85,7 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 async fn show(agent: &Agent, options: &Options, output: &mut Output) -> Result<Exit, Error> {
-    // The lists are complete without this document.
+    // The lists are complete without the overview.
     let overview = agent
         .overview()
         .await
@@ -257,7 +257,8 @@ impl Listing<'_> {
             .lines(&[format!("{count} gone; --all shows them")])
     }
 
-    /// Prints a document with those items of its list that are `wanted`. Keys of a later version stay.
+    /// Prints a JSON response, keeping only the `wanted` items of the array `list`. Unknown keys of
+    /// a later version are preserved.
     fn json(
         &mut self,
         document: &Document<impl DeserializeOwned>,
@@ -276,12 +277,13 @@ impl Listing<'_> {
     }
 }
 
-/// Names the services of the listed projects that this host needs, and that have no row.
+/// Warns about services of the listed projects that this host needs, but that are missing from the
+/// table.
 async fn tell_of_missing(agent: &Agent, listed: &[&ServiceSummary]) {
     if listed.iter().all(|service| service.project.is_none()) {
         return;
     }
-    // The table is complete without this document.
+    // Ignore errors: the table is complete without the agent's problems.
     for problem in agent.local().await.unwrap_or_default().problems {
         let project = problem.subject.rsplit_once('/').map(|(project, _)| project);
         if problem.code == Some(Code::MissingService)
@@ -295,7 +297,7 @@ async fn tell_of_missing(agent: &Agent, listed: &[&ServiceSummary]) {
     }
 }
 
-/// Names those services of removed instances that are down.
+/// Tells the user which of the services of these removed instances are down.
 async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), Error> {
     let Services { services, .. } = agent.services().await?;
     for service in services.iter().filter(|service| service.is_down()) {
@@ -311,7 +313,8 @@ async fn tell_of_outages(agent: &Agent, instances: &[&Instance]) -> Result<(), E
     Ok(())
 }
 
-/// Returns the reason for each of the instances that gets no callers, because its service has another home.
+/// Returns a reason for each instance that gets no traffic because its service's home is another
+/// host.
 async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failures, Error> {
     let mut reasons = Failures::new();
     let has_data = |instance: &&Instance| instance.project.as_ref().is_some_and(|part| part.data);
@@ -333,8 +336,8 @@ async fn second_copies(agent: &Agent, instances: &[&Instance]) -> Result<Failure
     Ok(reasons)
 }
 
-/// Returns the evidence of a failed check for each of the services, by name. The agent is asked for few, so those of the services
-/// that are down come first.
+/// Returns the description of one failed health check per service, by name. Only a few are fetched,
+/// so services that are down come first.
 pub(super) async fn failed_checks<'a>(
     agent: &Agent,
     overview: &Overview,
@@ -352,7 +355,7 @@ pub(super) async fn failed_checks<'a>(
     let of_service = first.into_iter().filter_map(|instance| {
         let (host, id) = (&instance.hostname, &instance.id);
         let mut failure = failures.remove(&(host.clone(), id.clone()))?;
-        // It may name a command that works only there.
+        // Name the host, because the text may suggest a command that works only there.
         if *host != overview.hostname {
             failure = format!("{failure} (on {host})");
         }
@@ -361,7 +364,7 @@ pub(super) async fn failed_checks<'a>(
     of_service.collect()
 }
 
-/// Returns the failure for an empty result.
+/// Returns the error for an empty result.
 fn nothing(options: &Options, services: &[ServiceSummary]) -> Error {
     let (name, host) = (options.name.as_deref(), options.host.as_ref());
     let mut text = "no instances".to_owned();
@@ -390,7 +393,7 @@ pub(super) fn suggestion(name: &str, services: &[ServiceSummary]) -> String {
     }
 }
 
-/// Formats the services by health. `checks` has the evidence of failed checks.
+/// Builds the table of services and their health. `checks` describes the failed health checks.
 fn summary(
     services: &[&ServiceSummary],
     down: &[String],
@@ -425,7 +428,8 @@ fn summary(
     table
 }
 
-/// Returns why a service is down or degraded, or that its calls fail. `check` is the evidence of a failed check.
+/// Returns why a service is down or degraded, or that its calls fail. `check` describes a failed
+/// health check.
 pub(super) fn causes(
     service: &ServiceSummary,
     check: Option<&String>,
@@ -480,8 +484,8 @@ fn instances(
     table
 }
 
-/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the real address. A private
-/// port is marked, without a blank: blanks separate the ports.
+/// Formats ports such as `10080→10.0.0.1:8300/tcp`: the service port, if there is one, and the real
+/// address. The mark of a private port has no space, because spaces separate the ports.
 fn ports(ports: &[Port]) -> String {
     let ports = ports.iter().map(|port| {
         let claim = match port.service_port {

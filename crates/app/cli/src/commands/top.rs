@@ -29,9 +29,9 @@ use crate::{
     },
 };
 
-/// Pause after a failed request, and the shortest one after a summary.
+/// Delay after a failed request, and the minimum delay after a successful one.
 const RETRY: Duration = Duration::from_secs(1);
-/// Maximum number of projects with a hint. The rows need the screen.
+/// Maximum number of projects with a hint, to leave the screen for the table.
 const HINTS_MAX: usize = 2;
 const BARS: [char; 8] = ['▁', '▂', '▃', '▄', '▅', '▆', '▇', '█'];
 
@@ -64,13 +64,13 @@ enum Column {
     Open,
 }
 
-/// All that the command shows.
+/// The data of one refresh of `sidecar top`.
 #[derive(Debug)]
 struct Sample {
     summary: TrafficSummary,
     /// Services without a healthy instance. Their ports may be closed, so that their clients are not counted.
     down: Vec<String>,
-    /// Hints at the mode http.
+    /// Hints to enable mode http.
     hints: Vec<String>,
     /// Remedy for a name that selects nothing.
     unknown: Option<String>,
@@ -145,7 +145,7 @@ async fn sample_at(
     sample(agent, window, name).await
 }
 
-/// Returns the time at which the agent has new figures.
+/// Returns the time at which the agent will have new statistics.
 fn due(latest: &Result<Sample, Error>) -> Instant {
     let millis = latest
         .as_ref()
@@ -153,7 +153,8 @@ fn due(latest: &Result<Sample, Error>) -> Instant {
     Instant::now() + RETRY.max(Duration::from_millis(millis))
 }
 
-/// Shows each new sample until the user quits. While the agent is away, shows the reason in place of old figures.
+/// Shows each new sample until the user quits. While the agent is unreachable, shows the error
+/// instead of old statistics.
 async fn follow(
     agent: &Agent,
     options: &Options,
@@ -218,7 +219,8 @@ fn frame(sample: &Sample, sort: Column, width: usize) -> Frame {
     Frame { head, rows }
 }
 
-/// Names the services in trouble, whose rows may be out of sight, and then all that the figures lack.
+/// Returns notes that name the failing services, whose rows may be off screen, and then the gaps in
+/// the statistics.
 fn notes(
     Sample {
         summary,
@@ -302,7 +304,7 @@ fn table(summary: &TrafficSummary, sort: Column) -> Table {
     table
 }
 
-/// Draws one bar for each two rates. Only a rate of zero has the lowest bar.
+/// Draws a sparkline with one bar per two rates. Only a rate of zero has the lowest bar.
 fn curve(rates: &[f64]) -> String {
     let sums = Vec::from_iter(rates.chunks(2).map(|pair| pair.iter().sum::<f64>()));
     let highest = sums.iter().copied().fold(f64::MIN_POSITIVE, f64::max);

@@ -28,9 +28,10 @@ use crate::{
 
 /// Longest wait, as in the API.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
-/// Pause between two searches for a container that does not exist yet.
+/// Interval between lookups of a container that does not exist yet.
 const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
-/// The wait for an agent that has just been started, as by the previous line of a script.
+/// Retry policy for an agent that has just been started, for example by the previous line of a
+/// script.
 const AGENT_START: Retry = Retry {
     within: Duration::from_secs(5),
     interval: Duration::from_millis(100),
@@ -114,7 +115,8 @@ async fn await_agent(agent: &Agent, timeout: Duration) -> Result<(), Error> {
     .await
 }
 
-/// Names the services of projects that the user may mean. The wait is for the exact name, whose service may be about to start.
+/// Suggests the qualified service names that the user may mean. The wait still uses the exact name,
+/// whose service may be about to start.
 async fn tell_of_full_names(agent: &Agent, word: &str) {
     let Ok(Services { services, .. }) = agent.services().await else {
         return;

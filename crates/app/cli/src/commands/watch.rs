@@ -50,7 +50,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
 }
 
 impl Options {
-    /// Fails if the first connection fails, or if the agent rejects a later one.
+    /// Prints changes forever. Fails if the first connection fails, or if the agent rejects a later
+    /// one.
     async fn watch(&self, agent: &Agent, output: &mut Output) -> Result<Exit, Error> {
         let mut changes = agent.changes(None).await?;
         // A new connection resumes after the last received event.
@@ -99,12 +100,14 @@ impl Options {
     }
 }
 
-/// Hosts and IDs of the instances of dead hosts. Events do not tell them from those of a host that has left.
+/// Hosts and IDs of the instances on dead hosts. Events do not distinguish them from those of a
+/// host that has left.
 #[derive(Debug, Default)]
 struct DownInstances(BTreeSet<(String, String)>);
 
 impl DownInstances {
-    /// Marks the instance of a change if it is down now. Returns whether it was down before, if it was a tombstone.
+    /// Marks the change's instance as down if its host is dead. Returns whether it was down before,
+    /// which matters only if it was a tombstone.
     async fn follow(&mut self, change: &mut Change, agent: &Agent) -> bool {
         let instance = &mut change.instance;
         let key = (instance.hostname.clone(), instance.id.clone());

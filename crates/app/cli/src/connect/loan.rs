@@ -1,5 +1,6 @@
-//! The way from a member to a port of a project: this process lends a socket to the proxy of the host, as a stand-in does. So the
-//! proxy decides, and it accepts only root and the agent's user.
+//! Lets a cluster member reach a port of a project: this process hands a listening socket to the
+//! host's proxy, as a stand-in does. The proxy thus enforces access, and accepts only root and the
+//! agent's user.
 
 use std::{
     io::{self, ErrorKind},
@@ -18,9 +19,10 @@ use problem::{Error, Exit, Problem, shell_word};
 use routes::PortKey;
 use tokio::time::{Instant, sleep, timeout};
 
-/// Time for the proxy to take the socket. It may start only with the first service of a project.
+/// Timeout for the proxy to accept the socket. The proxy may start only with the first service of a
+/// project.
 const PATIENCE: Duration = Duration::from_secs(5);
-/// Pause between two attempts to reach a proxy. Clients wait in the socket meanwhile.
+/// Delay between attempts to reach a proxy. Clients wait in the listen backlog meanwhile.
 const RETRY: Duration = Duration::from_millis(200);
 
 struct Loan {
@@ -43,7 +45,7 @@ pub(super) async fn lend(
         false => match engine::host_path(&engine::docker(), directory).await {
             Ok(path) => path,
             Err(failure) if rustix::process::geteuid().is_root() => return Err(failure),
-            // This user may not ask the engine.
+            // This user has no access to the Docker daemon.
             Err(_) => return Err(failure(ErrorKind::PermissionDenied.into())),
         },
     };
@@ -102,7 +104,7 @@ fn failure(service: &str, port: u16, error: &io::Error) -> Error {
 }
 
 impl Loan {
-    /// Gives the socket to the current proxy.
+    /// Hands the socket to the current proxy process.
     async fn offer(&self) -> io::Result<StandInChannel> {
         let channel = StandInChannel::connect(&self.directory)?;
         let hello = Message::Hello {
@@ -113,7 +115,7 @@ impl Loan {
             partners: Vec::new(),
         };
         channel.send(&hello, None).await?;
-        // The proxy first asks for the ports of the hello.
+        // The proxy first requests the ports that the hello lists.
         match timeout(PATIENCE, channel.receive()).await?? {
             (Message::Open(port), _) if port == self.port => {}
             (Message::Refused(reason), _) => {
@@ -126,13 +128,13 @@ impl Loan {
         Ok(channel)
     }
 
-    /// Gives the socket to each later proxy, without end.
+    /// Hands the socket to each later proxy process, forever.
     async fn renew(self, mut channel: StandInChannel) {
         loop {
             while let Ok((message, _)) = channel.receive().await {
                 if matches!(message, Message::Open(_)) {
                     let refusal = Message::Refused(UNWANTED.to_owned());
-                    // An error appears in the next read.
+                    // Ignore errors: the next read reports them.
                     let _ = channel.send(&refusal, None).await;
                 }
             }

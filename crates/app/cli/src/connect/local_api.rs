@@ -1,4 +1,5 @@
-//! The API of a guest: that of an agent without sources, gossip and commands, for programs on this machine.
+//! The API of a guest, for clients on this machine: like an agent's, but without discovery, gossip
+//! and commands.
 
 use std::{net::SocketAddr, path::PathBuf, sync::Arc, time::Duration};
 
@@ -84,7 +85,7 @@ impl LocalApi {
         Self { api, routing_rx }
     }
 
-    /// Name of the guest, once a member has answered.
+    /// Returns the guest's name, which is known once a member has responded.
     pub(super) fn name(&self) -> String {
         self.api.views_rx.borrow().catalog.hostname.to_string()
     }
@@ -118,14 +119,15 @@ impl LocalApi {
     }
 }
 
-/// Answers `sidecar wait`, which asks once the guest's own routes are as it wants them. A guest asks no other host.
+/// Confirms the routing requests of `sidecar wait`, which arrive only once the guest's own routes
+/// match. A guest asks no other host.
 async fn confirm_routes(host: String, mut routing_rx: mpsc::Receiver<RoutingRequest>) {
     while let Some(request) = routing_rx.recv().await {
         let own = Confirmation {
             host: host.clone(),
             after: Duration::ZERO,
         };
-        // The client may have left.
+        // The client may have disconnected.
         let _ = request.applied_tx.send(Applied {
             confirmed: vec![own],
             ..Applied::default()

@@ -1,7 +1,8 @@
-//! `sidecar connect` on a member, without a guest's line: the agent of this host has the services, and its proxy serves them.
+//! `sidecar connect` on a cluster member, without a guest's join line: this host's agent knows the
+//! services, and its proxy serves them.
 //!
-//! Service ports lead to the bind address, which every user of the host reaches anyway. Ports of projects need a privilege:
-//! see `loan`.
+//! Service ports are forwarded to the bind address, which every user of the host can reach anyway.
+//! Ports of projects need privileges: see `loan`.
 
 use std::{
     net::SocketAddr,
@@ -31,7 +32,7 @@ pub(super) struct Member {
     agent: Agent,
     pub(super) hostname: String,
     plane: Plane,
-    /// The ports of projects that its proxy serves for this process, with their addresses.
+    /// The project ports that the agent's proxy serves for this process, with their addresses.
     loans: Vec<(String, PortKey, SocketAddr)>,
 }
 
@@ -71,7 +72,7 @@ impl Member {
                 Err(failure) if published.is_none() && started.elapsed() > START_PATIENCE => {
                     return failure;
                 }
-                // The proxy outlives its agent.
+                // Keep the ports while the agent is unavailable: its proxy outlives it.
                 Err(_) => {}
             }
             tokio::time::sleep(INTERVAL).await;
@@ -147,7 +148,8 @@ impl Member {
     }
 }
 
-/// Returns the scrape port of a project's service if a forward has its number. It is none of the service's own `ports`.
+/// Returns the scrape port of a project's service if a forward has its number. That port is not
+/// among the service's own `ports`.
 fn forwarded_scrape_port(
     service: &str,
     ports: &[MemberPort],

@@ -1,7 +1,9 @@
-//! `sidecar connect`: runs a guest in this process, with the built-in proxy at 127.0.0.1 and ::1, and an API for the other commands.
-//! Without a line, the same ports lead to the proxy of a [`member`].
+//! `sidecar connect`: runs a guest in this process, with the built-in proxy at 127.0.0.1 and ::1,
+//! and an API for the other commands. Without a join line, the same ports are forwarded to the
+//! proxy of a [`member`].
 //!
-//! A guest needs no privilege, and nothing that only Linux has. Stand-ins are the exception, and optional.
+//! A guest needs no privileges and no Linux-only features, except for stand-ins, which are
+//! optional.
 
 #[cfg(target_os = "linux")]
 mod loan;
@@ -38,9 +40,10 @@ use traffic::{HostTraffic, Recorder};
 use self::{local_api::LocalApi, member::Member, program::Stops, settings::GuestSettings};
 use crate::terminal::{Output, output::tell};
 
-/// Time for which a program waits for the first member. Without a program, the guest waits until it is stopped.
+/// How long to wait for the first member before running the program after `--`. Without a program,
+/// the guest waits until it is stopped.
 const PROGRAM_PATIENCE: Duration = Duration::from_secs(10);
-/// Maximum number of readings of the proxy that wait for a member.
+/// Capacity of the queue of the proxy's traffic samples to send to a member.
 const READINGS_MAX: usize = 16;
 
 /// Command line options.
@@ -72,7 +75,8 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
         }
     };
     let end = connect(options, session, &mut stops, output).await;
-    // The proxy resets its connections. The end of the process would close them, as if their data were complete.
+    // Shut the proxy down so that it resets its connections. Exiting would close them normally, as
+    // if their data were complete.
     proxy_shutdown.cancel();
     let _ = proxy.await;
     logging::flush();
@@ -82,26 +86,27 @@ pub(crate) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     }
 }
 
-/// The end of a session that has not failed.
+/// How a session ended, if it did not fail.
 enum End {
-    /// By a signal.
+    /// Stopped by a signal.
     Stopped(Exit),
-    /// With its program, which has this exit code.
+    /// The program after `--` exited with this code.
     OfProgram(i32),
 }
 
-/// A run of the command, whose proxy has started.
+/// A run of `sidecar connect` whose proxy has started.
 struct Session {
-    /// Publishes the ports, until it fails.
+    /// The future that keeps the local ports up to date. It completes only on failure.
     following: Pin<Box<dyn Future<Output = Error> + Send>>,
     status_reader: StatusReader,
     role: Role,
 }
 
 enum Role {
-    /// With its API, and the settings, which hold the directory for stand-ins.
+    /// A guest, with its local API, and its settings, which hold the lock on the stand-in
+    /// directory.
     Guest(Box<(LocalApi, GuestSettings)>),
-    /// With the name of this host.
+    /// A cluster member, with this host's name.
     Member(String),
 }
 
@@ -130,7 +135,7 @@ async fn connect(
         _ = stops.next() => return Ok(End::Stopped(Exit::No)),
     };
     require_ports(&first.ports, options)?;
-    // The standard output is the program's.
+    // With a program, print to standard error, since standard output belongs to the program.
     let mut errors = Output::stderr();
     let output = if has_program { &mut errors } else { output };
     let (heading, _held) = match role {
@@ -164,7 +169,8 @@ fn local_proxy(
 ) -> (BuiltinPlane, Planes) {
     options.limits.drain_deadline = Duration::ZERO;
     let planes = Planes {
-        // Their remedies are those for a host. The table has those for this command.
+        // The proxy's own problems suggest fixes meant for a host; the port table shows those for
+        // this command.
         reports_problems: false,
         ..Planes::new(outputs.plane_views_tx.subscribe(), shutdown)
     };
@@ -250,11 +256,12 @@ fn ended(refusal: Refusal) -> Error {
     Error::new(Exit::Refused, problem.run("sudo sidecar invite --guest"))
 }
 
-/// Fails for a port of the command line that will not work by itself. With a program, any port of another program is a failure
-/// too: it would reach that in place of the service.
+/// Fails if a port on the command line will not work without the user's action. With a program, a
+/// port that another process occupies is also a failure: the program would reach that process
+/// instead of the service.
 fn require_ports(ports: &[GuestPort], options: &Options) -> Result<(), Error> {
     let has_program = !options.program.is_empty();
-    // A service that loses its port to another one is at that number on no host.
+    // Ignore a port lost to another service: the loser is not served at that number on any host.
     let is_foreign = |port: &GuestPort| {
         let mut same = ports
             .iter()
@@ -280,7 +287,7 @@ async fn print_changes(
 ) -> std::convert::Infallible {
     loop {
         let after = status_reader.next().await;
-        // The ports stay open for a reader that has seen enough.
+        // Ignore write errors: the ports stay open after the reader has closed the output.
         let _ = output.lines(&report::changes(&before.ports, &after.ports));
         before = after;
     }

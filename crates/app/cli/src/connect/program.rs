@@ -17,12 +17,14 @@ use tokio::{
 
 use crate::terminal::output::tell;
 
-/// The exit codes of shells: for a program that cannot be run or found, and the base for one that a signal has ended.
+/// The shell's exit codes for a program that cannot be run or found, and the base for one killed by
+/// a signal.
 const NOT_RUNNABLE: i32 = 126;
 const NOT_FOUND: i32 = 127;
 const SIGNALLED: i32 = 128;
 
-/// SIGTERM and SIGINT. SIGHUP keeps its action, so that a guest ends with its terminal, except under `nohup`.
+/// Listens for SIGTERM and SIGINT. SIGHUP keeps its action, so that a guest exits with its
+/// terminal, except under `nohup`.
 #[derive(Debug)]
 pub(super) struct Stops {
     terminate: unix::Signal,
@@ -62,11 +64,12 @@ pub(super) async fn run(words: &[OsString], stops: &mut Stops) -> i32 {
     }
 }
 
-/// Passes signals on. The program may still need its ports while it handles them.
+/// Runs the program and forwards signals to it. It may still need its ports while it handles them.
 async fn wait_for(words: &[OsString], stops: &mut Stops) -> io::Result<ExitStatus> {
     let mut command = Command::new(&words[0]);
     let mut child = command.args(&words[1..]).env_remove(VARIABLE).spawn()?;
-    // Only now, so that the program inherits the effect of `nohup`.
+    // Install this handler only after the spawn, so that the program inherits the effect of
+    // `nohup`.
     let mut hangup = signal(SignalKind::hangup())?;
     let has_terminal = File::open("/dev/tty").is_ok();
     loop {
@@ -75,7 +78,8 @@ async fn wait_for(words: &[OsString], stops: &mut Stops) -> io::Result<ExitStatu
             signal = stops.next() => signal,
             _ = hangup.recv() => Signal::HUP,
         };
-        // Ctrl-C has reached the program already. A second one would end a client that cancels a query.
+        // The terminal has already sent Ctrl-C to the program. A second SIGINT would kill a client
+        // that is cancelling a query.
         let is_from_terminal = has_terminal && signal == Signal::INT;
         let pid = child.id().and_then(|id| Pid::from_raw(id.cast_signed()));
         if let Some(pid) = pid.filter(|_| !is_from_terminal) {

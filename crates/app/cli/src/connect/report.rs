@@ -1,4 +1,4 @@
-//! The output of `sidecar connect`. Pure.
+//! The output of `sidecar connect`. No I/O.
 
 use catalog::Scope;
 use guest::{GuestPort, GuestStatus, PortState, Serving};
@@ -40,7 +40,7 @@ pub(super) fn changes(before: &[GuestPort], after: &[GuestPort]) -> Vec<String> 
         .iter()
         .filter(|port| !before.contains(port))
         .map(cells);
-    // A port of the command line stays in the list, with another state.
+    // A port from the command line is not gone: it stays in the list, with another state.
     let has_successor = |old: &GuestPort| {
         let mut same = after.iter().filter(|new| new.service == old.service);
         same.any(|new| new.port == old.port || new.port.is_none() || old.port.is_none())
@@ -60,7 +60,7 @@ pub(super) fn changes(before: &[GuestPort], after: &[GuestPort]) -> Vec<String> 
 
 fn cells(port: &GuestPort) -> [String; 3] {
     let local = match (port.local_port, port.state) {
-        // Whatever answers there is not this service.
+        // Show no address: whatever listens there is not this service.
         (None, _) | (_, PortState::Taken | PortState::Closed) => "-".to_owned(),
         (Some(local), _) => format!("{}:{local}", Serving::BIND),
     };

@@ -25,7 +25,8 @@ const SHARED: [&str; 6] = [
     "SIDECAR_LOGGING_FORMAT",
     "SIDECAR_PROXY_RESPONSE_TIMEOUT",
 ];
-/// Directory of the socket for stand-ins, below the state directory. It is not that of an agent with the same state directory.
+/// Directory of the socket for stand-ins, below the state directory. It differs from an agent's, as
+/// both may share a state directory.
 const STAND_INS: &str = "guest";
 
 #[derive(Debug)]
@@ -44,7 +45,8 @@ pub(super) struct HeldDirectory {
 }
 
 impl GuestSettings {
-    /// Whether the user has given a line, other than that of a host. The container of an agent has that one in its variables.
+    /// Whether `SIDECAR_JOIN` is set to something other than a host's join line, which an agent's
+    /// container has in its environment.
     pub(super) fn are_given() -> bool {
         let all = environment();
         all.get(VARIABLE)
@@ -78,7 +80,7 @@ impl GuestSettings {
         ] {
             variables.entry(name.to_owned()).or_insert(default);
         }
-        // The user's come first, and those of the line stay for other networks.
+        // The user's seeds come first; those of the join line remain for use from other networks.
         let seeds = variables.get(SEEDS).into_iter().chain(&line.seeds);
         let seeds = Vec::from_iter(seeds.map(String::as_str)).join(",");
         variables.insert(SEEDS.to_owned(), seeds);
@@ -104,7 +106,8 @@ impl GuestSettings {
     }
 }
 
-/// Returns `None` if the user cannot write there, or another guest runs. `sidecar compose` reports that.
+/// Creates and locks the directory. Returns `None` if the user cannot write there, or another guest
+/// holds it; `sidecar compose` reports that.
 fn hold(directory: PathBuf) -> Option<HeldDirectory> {
     fs::create_dir_all(&directory).ok()?;
     let lock = File::open(&directory).ok()?;

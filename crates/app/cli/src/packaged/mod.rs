@@ -1,6 +1,8 @@
-//! The agent of the package: the service `sidecar`, whose settings are in a file that no shell reads.
+//! The packaged agent: the systemd service `sidecar`, whose settings are in a file that no shell
+//! reads.
 //!
-//! The same host may run an agent by hand or in a container, so each command first finds the [`Role`] of the service.
+//! The same host may run an agent by hand or in a container, so each command first determines the
+//! [`Role`] of the service.
 
 mod unit;
 
@@ -19,39 +21,39 @@ use problem::{Finding, Problem};
 
 use self::unit::{State, Unit};
 
-/// Variables of the agent, as the package and its unit name it.
+/// The agent's environment file, at the path that the package and its unit use.
 pub(crate) const SETTINGS_FILE: &str = "/etc/default/sidecar";
 const FILE_BYTES_MAX: u64 = 1 << 20;
 
-/// What the service is to a command.
+/// How the systemd service relates to the agent that a command is about.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Role {
-    /// It is the running agent.
+    /// The service is the running agent.
     Running,
-    /// No agent runs, and the shell has no settings for one: the service is the agent that is meant.
+    /// No agent is running, and the shell has no settings for one, so the user means the service.
     Next,
     /// No agent runs, and the user is about to start one with the settings of the shell.
     Beside,
-    /// The running agent is another one.
+    /// An agent other than the service is running.
     Other,
 }
 
-/// The service and its settings.
+/// The systemd service `sidecar` and its settings.
 #[derive(Debug)]
 pub(crate) struct Packaged {
     pub(crate) role: Role,
     /// Whether the shell has no settings, so that those of the service take their place.
     replaces_shell: bool,
     is_failing: bool,
-    /// The error is that of a file that cannot be read.
+    /// The service's settings, or the problem if one of its files cannot be read.
     pub(crate) settings: Result<ServiceSettings, Problem>,
-    /// Changes that wait for a restart.
+    /// A warning if changed settings are waiting for a restart.
     restart: Option<Problem>,
 }
 
 impl Packaged {
-    /// Returns `None` on a host without the file, or with a unit that reads none. `has_answered` says that the command
-    /// has reached an agent.
+    /// Inspects the service. Returns `None` on a host without the settings file, or with a unit
+    /// that reads no file. `has_answered` says that the command has reached an agent.
     pub(crate) async fn find(flags: &AgentFlags, has_answered: bool) -> Option<Self> {
         Path::new(SETTINGS_FILE).exists().then_some(())?;
         let unit = Unit::load().await;
@@ -78,7 +80,7 @@ impl Packaged {
         self.replaces_shell
     }
 
-    /// Returns the configuration of the service. A file that cannot be read is a failure without errors.
+    /// Returns the configuration of the service. An unreadable file gives an empty list of errors.
     pub(crate) fn resolve(&self) -> Result<Config, Vec<ConfigError>> {
         match &self.settings {
             Ok(settings) => settings.resolve(&sys::hostname(), &keys::store::join_line_file::read),
@@ -110,7 +112,7 @@ impl Packaged {
                 .run("sudo journalctl --unit sidecar --lines 20 --no-pager");
             problems.push(failing);
         }
-        // A restart with invalid settings would end the running agent.
+        // Suggest no restart if the settings are invalid, as it would take down the running agent.
         problems.extend(self.restart.clone().filter(|_| errors.is_empty()));
         if problems.is_empty() {
             return vec![Finding::ok(
@@ -123,7 +125,8 @@ impl Packaged {
             .collect()
     }
 
-    /// Returns the findings for `doctor`. The package lets only root read the file, so it is no fault that others cannot.
+    /// Returns the findings for `doctor`. The package lets only root read the file, so an
+    /// unreadable file is not a failure for other users.
     pub(crate) fn diagnosis(&self) -> Vec<Finding> {
         let unreadable = self
             .settings
@@ -137,7 +140,7 @@ impl Packaged {
         self.findings("doctor").into_iter().map(excused).collect()
     }
 
-    /// Says that the lines of the file do not apply.
+    /// Returns a note if the settings file does not apply to the agent in question.
     fn note(&self) -> Option<Finding> {
         let whose = match self.role {
             Role::Running | Role::Next => return None,
@@ -171,7 +174,7 @@ fn read(unit: &Unit) -> Result<ServiceSettings, Problem> {
     Ok(settings)
 }
 
-/// Returns the problem of files that differ from the settings of the running agent.
+/// Returns a warning if the service's files differ from the settings of the running agent.
 fn restart(unit: &Unit, settings: Option<&ServiceSettings>) -> Option<Problem> {
     let modified = unit
         .files

@@ -14,31 +14,32 @@ use sys::programs::{
 use super::SETTINGS_FILE;
 
 const SYSTEMCTL_TIMEOUT: Duration = Duration::from_secs(3);
-/// Link that systemd makes at each start of the service, and removes at its end. Every user can see it.
+/// Symlink that systemd creates when the service starts, and removes when it stops. Every user can
+/// see it.
 const INVOCATION: &str = "/run/systemd/units/invocation:sidecar.service";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum State {
-    /// The package was removed and has left its file, or the unit is masked.
+    /// The package was removed but left its settings file, or the unit is masked.
     Absent,
     Stopped,
     Running,
-    /// The agent has ended with an error.
+    /// The agent has exited with an error.
     Failing,
 }
 
-/// It has no `Debug`, as its variables may be secrets.
+/// The state of `sidecar.service`. Does not implement `Debug`, as its variables may be secrets.
 pub(super) struct Unit {
     pub(super) state: State,
     pub(super) variables: BTreeMap<String, String>,
-    /// Its files with variables, in their order.
+    /// The unit's environment files, in order.
     pub(super) files: Vec<String>,
     pub(super) started: Option<SystemTime>,
     process: Option<u32>,
 }
 
 impl Unit {
-    /// Asks systemd. If that does not answer, as for a user without D-Bus, the unit counts as that of the package.
+    /// Queries systemd. If that fails, as for a user without D-Bus, the packaged unit is assumed.
     pub(super) async fn load() -> Self {
         let link = fs::symlink_metadata(INVOCATION);
         let started = link.and_then(|link| link.modified()).ok();

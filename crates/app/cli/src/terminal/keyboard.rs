@@ -1,4 +1,4 @@
-//! Keys from the bytes of a terminal. Pure.
+//! Decodes key presses from a terminal's input bytes. No I/O.
 
 const ESCAPE: u8 = 0x1b;
 
@@ -46,7 +46,7 @@ impl Keyboard {
     }
 }
 
-/// The letters that scroll are those of `less`.
+/// Maps a plain byte to a key. The scroll keys are those of `less`.
 fn plain(byte: u8) -> Key {
     Key::Scroll(match byte {
         b'k' => Scroll::Up,

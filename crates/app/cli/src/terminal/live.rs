@@ -10,7 +10,7 @@ use sys::lock;
 /// Height of a terminal that reports none.
 const DEFAULT_HEIGHT: usize = 24;
 
-/// The number of such lines on the screen; `None` while no command draws any.
+/// The number of live lines on the screen; `None` while no command draws any.
 static DRAWN: Mutex<Option<usize>> = Mutex::new(None);
 
 /// The number of lines that can be redrawn. The cursor rests in the line below them.
@@ -24,25 +24,27 @@ pub(crate) fn lines_max() -> usize {
     }
 }
 
-/// Replaces the lines. They must be printable, and narrower than the terminal: one that wraps cannot be erased.
+/// Replaces the live lines. They must be free of control characters, and narrower than the
+/// terminal: one that wraps cannot be erased.
 pub(crate) fn draw(lines: &[String]) {
     let mut drawn = lock(&DRAWN);
     replace(drawn.unwrap_or_default(), lines);
     *drawn = Some(lines.len());
 }
 
-/// Erases the lines for good.
+/// Erases the live lines and stops drawing them.
 pub(crate) fn close() {
     let mut drawn = lock(&DRAWN);
     replace(drawn.take().unwrap_or_default(), &[]);
 }
 
-/// Erases the lines, and keeps them from being drawn while something else is written.
+/// Erases the live lines, and keeps them from being redrawn while `write` runs.
 pub(super) fn make_room<T>(write: impl FnOnce() -> T) -> T {
     let mut drawn = lock(&DRAWN);
     match &mut *drawn {
         Some(count) => replace(std::mem::take(count), &[]),
-        // A reader that blocks one output must not block the other.
+        // Without live lines, release the lock, so that a blocked stdout does not block stderr or
+        // vice versa.
         None => drop(drawn),
     }
     write()
@@ -59,6 +61,6 @@ fn replace(count: usize, lines: &[String]) {
     };
     let text = String::from_iter(lines.iter().map(|line| format!("{line}\u{1b}[K\n")));
     let mut terminal = io::stdout().lock();
-    // A terminal that fails here is gone.
+    // Ignore errors: they mean that the terminal is gone.
     let _ = write!(terminal, "{up}{text}\u{1b}[J").and_then(|()| terminal.flush());
 }

@@ -1,6 +1,7 @@
-//! What commands print, and how they end: text, tables, the whole screen and exit codes.
+//! Output of the commands: text, tables, full-screen display and exit codes.
 //!
-//! Text from the network passes `text::printable`, so no control character reaches a terminal.
+//! Text from the network passes through `text::printable`, so no control character reaches a
+//! terminal.
 
 mod exit;
 pub(crate) mod finding;

@@ -1,6 +1,6 @@
 //! Output of commands: results on standard output, messages on standard error.
 //!
-//! A pipe or a file gets one line per item. On a terminal, items are broken to its width.
+//! A pipe or a file gets one line per item. On a terminal, items are wrapped to its width.
 
 use std::{
     collections::BTreeSet,
@@ -40,7 +40,7 @@ pub struct Output {
     sink: Sink,
     /// Columns of the terminal; unlimited for a pipe or a file.
     pub(crate) width: usize,
-    /// Whether it shows colours.
+    /// Whether colours are enabled.
     pub colours: bool,
 }
 
@@ -63,8 +63,8 @@ impl Output {
         Self::of(Sink::Stderr, &io::stderr())
     }
 
-    /// A terminal has the width in `COLUMNS` or else its own, and colours unless `NO_COLOR` is set
-    /// (<https://no-color.org>).
+    /// Detects the output's capabilities. A terminal gets the width in `COLUMNS` or else its own,
+    /// and colours unless `NO_COLOR` is set (<https://no-color.org>).
     fn of(sink: Sink, file: &(impl AsFd + IsTerminal)) -> Self {
         let variable = |name| std::env::var(name).unwrap_or_default();
         let reported = rustix::termios::tcgetwinsize(file).map(|size| size.ws_col);
@@ -104,12 +104,13 @@ impl Output {
         self.width != usize::MAX
     }
 
-    /// Whether it is a terminal that can move its cursor.
+    /// Whether the output is a terminal that can move its cursor.
     pub(crate) fn can_redraw(&self) -> bool {
         self.is_terminal() && std::env::var("TERM").as_deref() != Ok("dumb")
     }
 
-    /// Returns the word for the status of an instance. A pipe gets that of the API, for which scripts search.
+    /// Returns the text for an instance's status. A pipe gets the API's value, which scripts search
+    /// for.
     pub(crate) fn status<'a>(&self, status: &'a InstanceStatus, is_host_dead: bool) -> &'a str {
         match self.is_terminal() {
             true => status.shown(is_host_dead),
@@ -131,10 +132,10 @@ impl Output {
         (!hosts.is_empty()).then(|| self.paint(colour, &format!("{label} {}", hosts.join(", "))))
     }
 
-    /// Writes items that are printable already.
+    /// Writes items, wrapped to the terminal's width. They must already be sanitised.
     ///
     /// # Errors
-    /// If the output is closed or cannot be written, as all methods that write.
+    /// If the output is closed or cannot be written, like all methods that write.
     pub fn lines<'a, T: AsRef<str> + ?Sized + 'a>(
         &mut self,
         items: impl IntoIterator<Item = &'a T>,
@@ -147,7 +148,7 @@ impl Output {
         self.lines(&table.lines(self.width))
     }
 
-    /// Writes a help or an error of the command line parser.
+    /// Writes clap's help or error text.
     pub fn styled(&mut self, text: &StyledStr) -> Result<(), Error> {
         match self.colours {
             true => self.lines(text.ansi().to_string().lines()),
@@ -160,7 +161,7 @@ impl Output {
         self.write(&format!("{}\n", printable_json(document.trim_end())))
     }
 
-    /// Writes text that is printable already, without breaking its lines.
+    /// Writes already sanitised text, without wrapping it.
     pub fn write(&mut self, text: &str) -> Result<(), Error> {
         let written = match &mut self.sink {
             Sink::Stdout => live::make_room(|| io::stdout().write_all(text.as_bytes())),
@@ -173,7 +174,7 @@ impl Output {
         };
         let written = written.and_then(|()| io::stdout().flush());
         written.map_err(|error| match error.kind() {
-            // The reader has closed the output early, as `head` does. This is no error.
+            // The reader has closed the output early, as `head` does. This is not an error.
             io::ErrorKind::BrokenPipe => Error::msg("").with_exit(Exit::Ok),
             _ => Error::msg(format!("cannot write the output: {error}")),
         })
@@ -196,7 +197,7 @@ pub(crate) fn tell(text: &str) {
     let _ = Output::stderr().lines([&printable_message(text)]);
 }
 
-/// Messages of a command that repeats its work. Each is printed once while it applies.
+/// Messages of a command that runs in a loop. Each is printed only once for as long as it applies.
 #[derive(Debug, Default)]
 pub(crate) struct Notices(pub(crate) BTreeSet<String>);
 

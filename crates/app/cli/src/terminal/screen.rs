@@ -26,17 +26,17 @@ const HOME: &str = "\u{1b}[H";
 const CLEAR_LINE: &str = "\u{1b}[2K";
 const CLEAR_BELOW: &str = "\u{1b}[J";
 
-/// Reason to end a wait for the user.
+/// A user event that the full-screen command has to handle.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Input {
     Letter(u8),
-    /// The user has scrolled, or changed the size.
+    /// The user has scrolled, or resized the terminal.
     Redraw,
     /// A signal, or the end of the input.
     End,
 }
 
-/// Dropping it restores the terminal.
+/// The terminal in full-screen mode. Dropping it restores the terminal.
 #[derive(Debug)]
 pub(crate) struct Screen {
     modes: Termios,
@@ -65,11 +65,11 @@ impl Screen {
         let mut modes = screen.modes.clone();
         modes.local_modes -= LocalModes::ICANON | LocalModes::ECHO;
         modes.special_codes[SpecialCodeIndex::VMIN] = 1;
-        // A suspended process would leave the shell on the alternate screen.
+        // Disable Ctrl-Z: a suspended process would leave the shell on the alternate screen.
         modes.special_codes[SpecialCodeIndex::VSUSP] = 0;
         tcsetattr(io::stdin(), OptionalActions::Now, &modes).ok()?;
         Output::stdout().write(ENTER).ok()?;
-        // Not a blocking task: the runtime would wait for one more key at its end.
+        // Use a thread, not a blocking task: at shutdown the runtime would wait for one more key.
         std::thread::spawn(move || {
             let mut keyboard = Keyboard::default();
             let bytes = io::stdin().lock().bytes().map_while(Result::ok);
@@ -113,7 +113,7 @@ impl Screen {
     }
 }
 
-/// Breaks items into the lines of a terminal.
+/// Wraps items to the terminal's width, and returns the resulting lines.
 fn broken(items: &[String], width: usize) -> Vec<String> {
     let text = String::from_iter(items.iter().map(|item| wrapped(item, width) + "\n"));
     text.lines().map(str::to_owned).collect()
@@ -121,7 +121,7 @@ fn broken(items: &[String], width: usize) -> Vec<String> {
 
 impl Drop for Screen {
     fn drop(&mut self) {
-        // A terminal that fails here is gone.
+        // Ignore errors: they mean that the terminal is gone.
         let _ = Output::stdout().write(LEAVE);
         let _ = tcsetattr(io::stdin(), OptionalActions::Now, &self.modes);
     }

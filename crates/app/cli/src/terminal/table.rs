@@ -1,17 +1,17 @@
-//! Aligned columns. Pure.
+//! Aligned columns. No I/O.
 
 use super::{text::printable, wrap::columns};
 
-/// Placeholder of an empty cell, so that programs that split at blanks find every column.
+/// Placeholder for an empty cell, so that scripts that split on whitespace find every column.
 const EMPTY: &str = "-";
-/// Blanks between columns.
+/// Number of spaces between columns.
 const GAP: usize = 2;
 
 /// Rows below a heading; cells are made printable here, so that no caller can forget it.
 #[derive(Debug)]
 pub(crate) struct Table {
     rows: Vec<Vec<String>>,
-    /// All columns, in the order in which they get room in a narrow terminal.
+    /// All column indices, in the order in which they get space in a narrow terminal.
     priority: Vec<usize>,
 }
 
@@ -24,7 +24,8 @@ impl Table {
         }
     }
 
-    /// Gives the columns with these headings room before the others. By default, the left ones get it first.
+    /// Gives the columns with these headings priority in a narrow terminal. By default, the
+    /// leftmost have it.
     pub(crate) fn prefer(&mut self, headings: &[&str]) {
         self.priority.sort_by_key(|column| {
             let heading = &self.rows[0][*column];
@@ -73,7 +74,8 @@ impl Table {
         rows
     }
 
-    /// Returns the columns that stand in the line of a row, and those that follow below it, both from left to right.
+    /// Returns the columns that fit on a row's line, and those that are folded below it, both from
+    /// left to right.
     fn layout(&self, widths: &[usize], width: usize) -> (Vec<usize>, Vec<usize>) {
         let fit = |visible: &[usize]| {
             let needed: usize = visible.iter().map(|column| widths[*column] + GAP).sum();

@@ -1,4 +1,4 @@
-//! Formatting for terminals: sanitised text from the network, ages and durations. Pure.
+//! Formatting for terminals: sanitised text from the network, ages and durations. No I/O.
 
 pub(crate) use api::durations::{age, millis};
 use problem::printable::escaped;
@@ -16,8 +16,9 @@ pub(crate) fn printable(text: &str) -> String {
     escaped(text, CHARS_MAX)
 }
 
-/// Like [`printable`], for a whole line of a program's log. It keeps its tabs, and loses the sequences that colour or erase text.
-/// The states of a progress bar, which carriage returns separate, stand side by side.
+/// Like [`printable`], for a whole line of a program's log. Keeps tabs, and strips the escape
+/// sequences that colour or erase text. The states of a progress bar, separated by carriage
+/// returns, are joined with spaces.
 pub(crate) fn printable_log(line: &str) -> String {
     let mut parts = line.split("\u{1b}[");
     let mut plain = parts.next().unwrap_or_default().to_owned();
@@ -65,7 +66,7 @@ pub(crate) fn figure(value: f64) -> String {
     }
 }
 
-/// Returns the beginnings of fingerprints, as one word.
+/// Returns the abbreviated fingerprints, separated by commas.
 pub(crate) fn short_fingerprints(fingerprints: &[String]) -> String {
     let short =
         |text: &String| String::from_iter(text.chars().take(catalog::Fingerprint::SHORT_DIGITS));
@@ -78,7 +79,7 @@ mod tests {
 
     #[test]
     fn log_line_loses_its_control_sequences() {
-        // Compose 2.26 begins each line with the first.
+        // Compose 2.26 begins each line with the first of these escape sequences.
         let line = "\u{1b}[2Kdb-1 | \u{1b}[1;31mfailed\u{1b}[0m\tin 2 s";
         assert_eq!(printable_log(line), "db-1 | failed\tin 2 s");
     }

@@ -1,4 +1,4 @@
-//! The part of a long list that fits a terminal. Pure.
+//! The part of a long list that fits a terminal. No I/O.
 
 use super::keyboard::Scroll;
 
@@ -11,16 +11,16 @@ pub(crate) struct Frame {
     pub(crate) rows: Vec<Vec<String>>,
 }
 
-/// Position in the rows of successive frames.
+/// The scroll position, kept across successive frames.
 #[derive(Debug, Default)]
 pub(crate) struct Viewport {
     first: usize,
-    /// Number of rows in the last drawing.
+    /// Number of rows shown in the last frame.
     page: usize,
 }
 
 impl Viewport {
-    /// Moves the position. The next drawing limits it to the rows that exist then.
+    /// Moves the scroll position. The next frame clamps it to the rows that exist then.
     pub(crate) fn scroll(&mut self, scroll: Scroll) {
         self.first = match scroll {
             Scroll::Up => self.first.saturating_sub(1),
@@ -67,7 +67,8 @@ fn fitting<'a>(rows: impl Iterator<Item = &'a Vec<String>>, mut room: usize) -> 
     count.max(1)
 }
 
-/// Cuts a head that would leave no room for the rows. Its last line stays: it has the headings of the columns.
+/// Truncates a header that would leave no space for the rows. Its last line stays: it has the
+/// column headings.
 fn shortened(mut head: Vec<String>, height: usize) -> Vec<String> {
     if head.len() > height.max(3) {
         let cut = height.max(3) - 2..head.len() - 1;

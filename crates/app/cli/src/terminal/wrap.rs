@@ -1,8 +1,10 @@
-//! Line breaks for terminals: at words, with a hanging indent. Commands keep their meaning for a shell. Pure.
+//! Line breaks for terminals: at words, with a hanging indent. Commands keep their meaning for a
+//! shell. No I/O.
 
 use unicode_width::UnicodeWidthChar as _;
 
-/// Start of a paragraph that is a command. Text from outside cannot contain it, as control characters are escaped.
+/// Marker at the start of a paragraph that is a shell command. External text cannot contain it, as
+/// control characters are escaped.
 pub(crate) const COMMAND: char = '\u{1}';
 /// End of a line that a shell joins with the next one.
 const CONTINUED: &str = " \\";
@@ -42,8 +44,9 @@ pub(crate) fn columns(text: &str) -> usize {
     chars.map(|char| char.width().unwrap_or(1)).sum()
 }
 
-/// Returns the start of an item's second column, which follows two blanks. An item without one continues a little to
-/// the right of its start, unless it is the indented description of the line above.
+/// Returns the indent of an item's continuation lines: the start of its second column, which
+/// follows two spaces. An item without one continues a little to the right of its start, unless it
+/// is the indented description of the line above.
 fn hanging_indent(item: &str, width: usize) -> usize {
     let start_of = |rest: &str| columns(&item[..item.len() - rest.trim_start().len()]);
     let second = item.trim_start().split_once("  ");
@@ -55,7 +58,7 @@ fn hanging_indent(item: &str, width: usize) -> usize {
     }
 }
 
-/// Lines that are being filled. Each word includes the blank that follows it.
+/// Fills lines word by word. Each word includes the space that follows it.
 struct Filler {
     text: String,
     indent: usize,
@@ -101,7 +104,8 @@ impl Filler {
         needed == 0 || columns(line) + needed <= self.width
     }
 
-    /// Ends the line unless it is blank. The next one is indented as far as leaves room for `needed` columns.
+    /// Ends the current line unless it is blank. The next one is indented, but only as far as
+    /// leaves `needed` columns free.
     fn start_line(&mut self, needed: usize) {
         self.text.truncate(self.text.trim_end().len());
         self.text.extend((!self.text.is_empty()).then_some('\n'));
@@ -110,8 +114,9 @@ impl Filler {
     }
 }
 
-/// Splits a command after each blank at which a shell allows a continued line. From a comment on, or a substitution
-/// in double quotes, which may contain quotes of its own, the rest is one word.
+/// Splits a command after each space at which a shell allows a line continuation. Everything from a
+/// comment on, or from a substitution in double quotes (which may contain its own quotes), is one
+/// word.
 fn shell_words(command: &str) -> impl Iterator<Item = &str> {
     let (mut quote, mut is_escaped, mut previous) = (None, false, ' ');
     command.split_inclusive(move |char| {

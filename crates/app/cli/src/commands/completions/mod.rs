@@ -15,7 +15,8 @@ use crate::{
     terminal::output::Output,
 };
 
-/// Time for the agent to answer. The shell is blocked meanwhile. Tests share a busy machine.
+/// Timeout for fetching names from the agent, during which the shell is blocked. Longer in tests,
+/// which share a busy machine.
 const NAMES_TIMEOUT: Duration = Duration::from_secs(if cfg!(test) { 60 } else { 2 });
 
 /// Command line options.
@@ -79,7 +80,7 @@ pub(super) async fn complete(
     Ok(Exit::Ok)
 }
 
-/// What the complete words of a line have determined.
+/// The parser state after the complete words of a command line.
 struct Position<'a> {
     command: &'a Command,
     /// Flag whose value is the next word.
@@ -122,7 +123,7 @@ impl<'a> Position<'a> {
         position
     }
 
-    /// Returns the argument of which the next word is a value.
+    /// Returns the argument whose value `word`, the word being completed, is.
     fn argument(&self, word: &str) -> Option<&'a Arg> {
         let positional = self.command.get_positionals().nth(self.positionals);
         self.open_flag
@@ -166,7 +167,8 @@ impl<'a> Position<'a> {
         names.into_iter().filter(is_safe).collect()
     }
 
-    /// Asks the agent that the line selects, if its command is one that talks to an agent.
+    /// Fetches the host or service names for `argument` from the agent that the line selects, if
+    /// the command talks to an agent.
     async fn names(&self, argument: &Arg) -> Option<BTreeSet<String>> {
         flag(self.command, "--addr")?;
         let mut words = &self.connection[..];

@@ -64,12 +64,14 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     connection
         .note_deploy(&project.name, DeployEvent::Withdrawn)
         .await;
-    // The labels in the file stand for the new files, and plain Compose would not put them in place.
+    // Activate the files that `sidecar up` sent: the labels in the override file refer to them, and
+    // plain Compose would not put them in place.
     if let Some(mut sent) = facts.source.sent.clone() {
         sent.follow(Event::Start, None)?;
     }
     let is_passed = unmanaged::is_passed(target, files, &plan.previous, plan.containers);
-    // The project as a `docker compose up` after `&&` gets it. If Compose fails, the file counts as unread.
+    // Read the project as a following `docker compose up` would see it. If Compose fails, the
+    // override file counts as unread.
     let seen = compose
         .read(if invocation.files.is_empty() {
             files.flagged()
@@ -108,7 +110,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     let risk = format!(
         "without {path}, Compose would start {services} on this host too, with separate data"
     );
-    // A script that names its files here names them to Compose too, and this command cannot see that call.
+    // Only warn: a script that passes its files with -f here also passes them to Compose, and this
+    // command cannot see that call.
     if files.selection == Selection::Flags {
         CONSOLE.warn([Problem::warning("compose", risk)
             .fix(format!("add `-f {path}` to every `docker compose` command"))]);
@@ -120,7 +123,8 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     )))
 }
 
-/// Needs no agent, which may be uninstalled already.
+/// Implements `--off`: removes the override file and the stored placement. Needs no agent, which
+/// may already be uninstalled.
 async fn turn_off(source: &Source, output: &mut Output) -> Result<Exit, Error> {
     let (project, target) = (&source.project, &source.target);
     let store = Store::open(&source.docker, &project.name).await;

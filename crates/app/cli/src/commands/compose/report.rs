@@ -1,4 +1,4 @@
-//! The output of the command. Pure.
+//! The output of `sidecar compose`. No I/O.
 
 use std::collections::BTreeSet;
 
@@ -34,7 +34,7 @@ pub(in crate::commands) fn table(plan: &Plan<'_>) -> Table {
     table
 }
 
-/// Says how to apply the file.
+/// Returns the lines that tell the user how to apply the override file.
 pub(super) fn next_steps(plan: &Plan<'_>, source: &Source, is_read: bool) -> Vec<String> {
     let (target, files) = (&source.target, &source.files);
     let path = target.path.display();

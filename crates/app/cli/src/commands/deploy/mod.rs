@@ -1,7 +1,7 @@
-//! `sidecar deploy`: brings this host's services to a new version, without a failed call.
+//! `sidecar deploy`: updates this host's services to a new version without failed requests.
 //!
-//! `phases` calls `compose::preparation` and `compose::deploy` in turn, and prints through `progress` and `report`. `sidecar up` runs
-//! the same phases, one `stage` at a time.
+//! `phases` calls `compose::preparation` and `compose::deploy` in turn, and prints through
+//! `progress` and `report`. `sidecar up` runs the same phases, one `stage` at a time.
 
 mod phases;
 pub(crate) mod progress;

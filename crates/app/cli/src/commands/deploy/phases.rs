@@ -43,13 +43,14 @@ pub(super) async fn deploy(
     let facts = Facts::gather(source, invocation, connection, CONSOLE).await?;
     let (source, stage) = (&facts.source, invocation.stage());
     facts.require_locks()?;
-    // The commit of a host's checkout says nothing about files that were sent into it.
+    // Skip the commit if `sidecar up` sent the files: the host's checkout says nothing about them.
     let commit = source
         .sent
         .is_none()
         .then(|| git::commit(&source.files.absolute_directory()));
     let mut plan = facts.plan(invocation)?;
-    // The next `sidecar compose` must not conclude from the new containers that the user passes the file.
+    // The next `sidecar compose` must not conclude from the new containers that the user passes the
+    // override file to Compose.
     plan.placement.was_listed = true;
     let provide_image = async {
         if options.dry_run {
@@ -64,7 +65,8 @@ pub(super) async fn deploy(
         project: &meant,
     };
     let engine = source.engine(draft.path());
-    // For a stage, `sidecar up` has done this on all hosts, and has printed the warnings.
+    // For a stage, `sidecar up` has already run these checks on all hosts, and printed the
+    // warnings.
     if stage.is_none() {
         check_services(&release, options)?;
         images::provide(&engine, &release, options, progress, CONSOLE).await?;
@@ -172,7 +174,8 @@ async fn roll_out(
     let outcome = rollout.run(steps).await;
     progress.finish(Outcome::of(&outcome));
     if !steps.is_empty() {
-        // The user's own build may come before the next run.
+        // Preserve the containers' images now: the user may run their own build before the next
+        // deploy.
         CONSOLE.warn_if_failed(snapshots::keep_images(docker, &release.project.name).await);
         CONSOLE.warn_if_failed(snapshots::release_images(docker).await);
     }
@@ -213,7 +216,8 @@ async fn roll_out(
     Err(error)
 }
 
-/// Refuses to remove the last instance of a service unasked, and to recreate one of another host.
+/// Rejects removing a service's last instance without `--remove-orphans`, and recreating a service
+/// that this host does not run.
 fn check_services(release: &Release<'_>, options: &DeployOptions) -> Result<(), Error> {
     let abandoned = release.abandoned();
     if !abandoned.is_empty() && !options.remove_orphans {
@@ -258,6 +262,6 @@ async fn lock_project(
         }
     };
     progress.end(ONLY_TASK, Ending::Done);
-    // The other one has written the override file.
+    // Read the project again: the other deploy has rewritten the override file.
     Ok((Source::find(invocation).await?, lock))
 }

@@ -1,6 +1,7 @@
-//! The actions of this host with their times, as [lines](compose::output) for the user or for `sidecar up`.
+//! Prints this host's deploy actions with their durations, as [lines](compose::output) for the user
+//! or for `sidecar up`.
 //!
-//! Errors of the output are ignored. A release must not stop halfway because its reader has gone.
+//! Output errors are ignored: a deploy must not stop halfway because its reader has gone.
 
 use std::{cell::RefCell, convert::Infallible, time::Duration};
 
@@ -20,15 +21,16 @@ use crate::{
 };
 
 const REFRESH_INTERVAL: Duration = Duration::from_millis(100);
-/// Time after which a pipeline gets a line about an action that lasts, and the shortest time between two of them.
+/// For non-interactive output: the time after which a running action gets a progress line, and the
+/// minimum interval between such lines.
 const REMINDER_AFTER: Duration = Duration::from_secs(8);
 
 pub(crate) struct Printer<'a> {
     output: RefCell<&'a mut Output>,
-    /// `None` if `sidecar up` reads the lines, and has the log.
+    /// The step log; `None` if `sidecar up` reads the lines and keeps the log itself.
     log: Option<step_log::Open>,
     is_live: bool,
-    /// The present actions, the oldest first.
+    /// The running actions, oldest first.
     actions: RefCell<Vec<Action>>,
     pub(super) began: Instant,
 }
@@ -36,10 +38,10 @@ pub(crate) struct Printer<'a> {
 struct Action {
     task: usize,
     text: String,
-    /// The present reason for its wait.
+    /// What the action is currently waiting for.
     detail: String,
     began: Instant,
-    /// The last line about it while it runs, and the time of that.
+    /// The last progress line printed for this action, and when it was printed.
     reminder: (String, Instant),
 }
 
@@ -119,7 +121,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Fails the actions that are left, and prints the final state of the steps.
+    /// Marks the unfinished actions as failed, and prints the final state of the steps.
     pub(super) fn finish(&self, outcome: Outcome) {
         let tasks = Vec::from_iter(self.actions.borrow().iter().map(|action| action.task));
         for task in tasks {
@@ -138,7 +140,7 @@ impl<'a> Printer<'a> {
         }
     }
 
-    /// Prints lines that are printable already.
+    /// Prints lines whose control characters have already been removed.
     pub(super) fn lines(&self, lines: &[String]) {
         let _ = self.output.borrow_mut().lines(lines);
     }
@@ -147,7 +149,7 @@ impl<'a> Printer<'a> {
         let _ = self.output.borrow_mut().table(table);
     }
 
-    /// Reports the actions while they last.
+    /// Periodically prints progress lines for the running actions. Never returns.
     pub(super) async fn refresh(&self) -> Infallible {
         let interval = if self.is_live {
             Duration::ZERO

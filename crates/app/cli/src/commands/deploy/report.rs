@@ -1,4 +1,4 @@
-//! The texts of the command, apart from its progress. Pure.
+//! The messages of `sidecar deploy`, apart from its progress. No I/O.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -13,11 +13,13 @@ use sys::text::{counted, some_of};
 
 use crate::terminal::{table::Table, text::printable_message};
 
-/// The files and the built images are those of the release, whatever runs.
+/// Warning after a failed deploy: the files and built images are those of the failed version,
+/// whichever containers are running.
 pub(super) const UP_INSTALLS_IT: &str =
     "Do not run a plain `docker compose up` now: it would install the failed version.";
 
-/// `command` is this one with its flags.
+/// Returns a warning about services that no host runs. `command` is the current command with its
+/// flags.
 pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> {
     let unplaced = Some(release.plan.unplaced()).filter(|names| !names.is_empty())?;
     let problem = Problem::warning("compose", format!("no host runs {}", some_of(&unplaced)));
@@ -36,7 +38,8 @@ pub(super) fn unplaced(release: &Release<'_>, command: &str) -> Option<Problem> 
     )
 }
 
-/// `up api` leaves the other services alone, so a user may expect the same of `deploy api`.
+/// Returns the error for a deploy that would remove `services` from their last host. `up api`
+/// leaves the other services alone, so a user may expect the same of `deploy api`.
 pub(super) fn abandonment(services: &[&str]) -> Problem {
     let names = some_of(services);
     Problem::failed(
@@ -141,7 +144,8 @@ pub(super) fn summary(release: &Release<'_>, steps: &[Step<'_>], time: Duration)
     })
 }
 
-/// After a failure: the containers of plain Compose that are left beside new ones. They call without stand-ins.
+/// After a failed deploy, warns about containers started by plain Compose that remain beside new
+/// ones. They connect directly instead of through stand-ins.
 pub(super) fn direct_callers(
     release: &Release<'_>,
     containers: &[LocalContainer],
@@ -166,7 +170,7 @@ pub(super) fn direct_callers(
     Some(problem.fix("run `docker restart` on those that cache DNS results, as nginx does"))
 }
 
-/// Shows the release of each local service after a failure.
+/// Builds the table shown after a failed deploy, with the version of each local service.
 pub(super) fn versions(
     release: &Release<'_>,
     containers: &[LocalContainer],

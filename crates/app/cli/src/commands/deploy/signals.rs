@@ -10,14 +10,16 @@ use tokio::signal::unix::{SignalKind, signal};
 use super::progress::Printer;
 use crate::commands::step_log::Outcome;
 
-/// What decides the effect of Ctrl-C or SIGTERM.
+/// The state that determines the effect of Ctrl-C or SIGTERM.
 #[derive(Debug, Default)]
 pub(super) struct Interruption {
-    /// Until then no container is touched, so the command ends at once.
+    /// Whether the rollout has begun. Until then no container is touched, so a signal exits at
+    /// once.
     pub(super) has_begun_steps: Cell<bool>,
-    /// Whether the present step is being undone. Another signal ends the command at once.
+    /// Whether a signal has requested a rollback of the current step. A second signal exits at
+    /// once.
     pub(super) is_requested: Cell<bool>,
-    /// Whether `sidecar up` has got the signal, and explains it itself.
+    /// Whether the signal comes from `sidecar up`, which informs the user itself.
     pub(super) is_remote: bool,
 }
 
@@ -31,7 +33,7 @@ pub(super) async fn interruptible(
     };
     let mut interrupt = listen(SignalKind::interrupt())?;
     let mut terminate = listen(SignalKind::terminate())?;
-    // A release goes on when its `ssh` connection breaks.
+    // Ignore SIGHUP, so that a deploy continues when its `ssh` connection breaks.
     let _hangup = listen(SignalKind::hangup())?;
     let outcome = loop {
         tokio::select! {

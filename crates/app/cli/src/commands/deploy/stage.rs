@@ -1,4 +1,5 @@
-//! `deploy` as a session of `sidecar up` runs it. The request and the answers are frames, and the output goes to standard error.
+//! Runs one stage of a deploy for a `sidecar up` session. The request and the responses are frames
+//! on standard input and output; progress goes to standard error.
 
 use std::{cell::RefCell, io, path::PathBuf, rc::Rc};
 
@@ -48,14 +49,14 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         match &args.scratch {
             Some(scratch) => preflight::run(scratch, &invocation, agent, &progress, CONSOLE).await,
             None => {
-                // The stage names the containers instead.
+                // The stage lists the containers to recreate instead.
                 invocation.options.recreate.clear();
                 phases::deploy(&invocation, agent, &progress, &interruption).await
             }
         }
     };
     let answer = match interruptible(Box::pin(task), &progress, &interruption).await {
-        // The preflight checks have written their answers.
+        // The preflight checks have already written their responses.
         Ok(Exit::Ok) if args.scratch.is_some() => return Ok(Exit::Ok),
         Ok(Exit::Ok) => Frame::of(&*answers.borrow()),
         Ok(exit) => Frame::of_error(
@@ -67,7 +68,7 @@ pub(in crate::commands) async fn run_stage(args: &StageOptions) -> Result<Exit, 
         ),
         Err(error) => Frame::of_error(&error),
     };
-    // The session may have ended.
+    // Ignore errors: the session may have closed.
     let _ = answer.write(&mut io::stdout());
     Ok(Exit::Ok)
 }

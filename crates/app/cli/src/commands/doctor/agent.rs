@@ -1,4 +1,5 @@
-//! Report of a running agent about itself: the problems of its register, and a fact for each part without a failure.
+//! A running agent's report about itself: its registered problems, and an OK line for each
+//! component without a failure.
 
 use std::net::SocketAddr;
 
@@ -22,17 +23,17 @@ use crate::{
 /// Maximum number of ports with a warning about refused clients.
 const REFUSING_PORTS_MAX: usize = 8;
 
-/// Documents of a running agent; all are empty if it rejects the requests.
+/// The API responses of a running agent; all are empty if it rejects the requests.
 #[derive(Debug, Default)]
 #[cfg_attr(not(target_os = "linux"), expect(dead_code))]
 pub(super) struct Running {
     pub(super) overview: Overview,
     pub(super) local: Local,
-    /// `None` for an older agent.
+    /// The agent's settings; `None` for an older agent, which does not publish them.
     pub(super) settings: Option<Settings>,
 }
 
-/// Returns the findings, and the agent's documents if one is running.
+/// Returns the findings, and the agent's API responses if one is running.
 pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
     let documents = tokio::try_join!(agent.overview(), agent.probed());
     let (overview, local): (Overview, Local) = match documents {
@@ -75,7 +76,7 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
         failures.any(|problem| problem.part == step)
     };
     let mut findings = vec![readiness(agent, &overview)];
-    // An older agent does not report all failures.
+    // Show no OK lines for an older agent, which does not report all failures.
     let facts = overview
         .status
         .problems
@@ -95,10 +96,10 @@ pub(super) async fn look(agent: &Agent) -> (Vec<Finding>, Option<Running>) {
     )
 }
 
-/// Returns the warnings about the clients that private services have refused. They are not in the register, as a refusal may
-/// be just what the operator wants.
+/// Returns warnings about the clients that private services have rejected. The agent does not
+/// register these as problems, as a rejection may be just what the operator wants.
 async fn refusals(agent: &Agent) -> Vec<Problem> {
-    // A host without the built-in proxy has no such document.
+    // A host without the built-in proxy has no proxy status.
     let proxy = agent.proxy().await.unwrap_or_default();
     let mut ports = proxy.ports.iter().chain(&proxy.udp_ports);
     if ports.all(|port| port.last_refused.is_none()) {
@@ -143,7 +144,8 @@ fn of_guest(name: &str, guest: &GuestStatus, problems: Vec<Problem>) -> Vec<Find
         .collect()
 }
 
-/// Returns the problems of the register. An agent without one has a sentence for each failure.
+/// Returns the agent's registered problems. An older agent has no problem registry, and reports one
+/// sentence per failure.
 fn problems(overview: &Overview, local: &Local) -> Vec<Problem> {
     if overview.status.problems.is_some() {
         return local.problems.clone();
@@ -186,7 +188,7 @@ fn plain_text() -> Problem {
 fn readiness(agent: &Agent, overview: &Overview) -> Finding {
     let (host, place) = (&overview.hostname, &agent.place);
     let version = match overview.agent_version.as_str() {
-        // Three releases report this number.
+        // Releases up to 0.3.0 all report version 0.1.0.
         "0.1.0" => "0.3.0 or older",
         version => version,
     };
@@ -203,7 +205,7 @@ fn readiness(agent: &Agent, overview: &Overview) -> Finding {
         .into()
 }
 
-/// Returns the state of each part, as it is if that part has no failure.
+/// Returns the OK line of each component, to be shown if that component has no failure.
 fn facts<'a>(overview: &'a Overview, local: &'a Local) -> Vec<(&'a str, String)> {
     let mut facts = vec![(
         "clock",

@@ -15,7 +15,7 @@ pub(super) fn look(config: &Config, is_elsewhere: bool) -> Option<Problem> {
         None => problem.because(
             "its container was started without --network host, and it advertises the container's address",
         ),
-        // Published ports may make it reachable.
+        // Only warn: published ports may make the agent reachable.
         Some(ip) => problem.demoted().because(format!(
             "its container was started without --network host; other hosts reach it at {ip} only if the \
              gossip port is published, and programs on this host cannot reach services through it"
@@ -48,7 +48,7 @@ mod tests {
              710 699 254:1 /lib/docker/containers/{id}/hostname /etc/hostname rw - ext4 /dev/vda rw\n"
         );
         assert!(is_named_by_engine("5f0c3a9e1b22", &mounts));
-        // With the network of its host, and on the host itself.
+        // In a container with the host's network, and on the host itself.
         assert!(!is_named_by_engine("web-01", &mounts));
         assert!(!is_named_by_engine("5f0c3a9e1b22", ""));
     }

@@ -1,4 +1,5 @@
-//! Checks of the files with secrets. An agent does not judge their modes, and may not see the file of settings.
+//! Checks of the files with secrets. An agent does not check their permissions, and may not see the
+//! settings file.
 
 use std::{os::unix::fs::PermissionsExt as _, path::Path};
 
@@ -21,13 +22,14 @@ async fn keys(path: &Path, is_running: bool) -> Result<Finding, Problem> {
     if !is_running {
         key_file::load_file(path).await?;
     }
-    // Engines mount secrets readable for all users of the container.
+    // Container engines mount secrets readable by all users of the container.
     let problem = too_open("keys", path, 0o007).filter(|_| !path.starts_with("/run/secrets"));
     let what = format!("the gossip keys are in {}", path.display());
     problem.map_or_else(|| Ok(Finding::ok("keys", what)), Err)
 }
 
-/// Reports a file of settings, which may hold the join line, if its mode is not that of the package.
+/// Warns if the settings file, which may hold the join line, is more permissive than the packaged
+/// mode 600.
 fn settings(path: &Path) -> Option<Problem> {
     too_open(PART, path, !0o600).map(Problem::demoted)
 }

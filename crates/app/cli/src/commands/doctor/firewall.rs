@@ -1,8 +1,10 @@
-//! Check whether a firewall on this host drops the packets of its containers to the bind address of services.
+//! Checks whether a firewall on this host drops packets from its containers to the services' bind
+//! address.
 //!
-//! Docker adds no rule for packets from containers to their host, so ufw and the like drop them. The rules of nf_tables,
-//! iptables and their front ends can decide on anything, so the check does not interpret them. It connects from the place
-//! of a container, see `bridge_client`, to service ports that this host itself reaches.
+//! Docker adds no rule for packets from containers to their host, so ufw and the like drop them.
+//! The rules of nf_tables, iptables and their front ends can match on anything, so the check does
+//! not interpret them. Instead it connects as a container would (see `bridge_client`) to service
+//! ports that this host itself can reach.
 
 use std::{
     collections::BTreeSet,
@@ -30,32 +32,33 @@ use problem::{Finding, Problem, shell_word};
 use super::agent::Running;
 use crate::api_client::agent::Agent;
 
-/// Timeout for the engine.
+/// Timeout for requests to the Docker daemon.
 const ENGINE_WITHIN: Duration = Duration::from_secs(3);
-/// Timeout for a connection. A bridge without containers drops packets until its first port works, and Linux repeats them
-/// after 1 s and 3 s.
+/// Timeout for a connection. A bridge without containers drops packets until its first port is up,
+/// and Linux retransmits after 1 s and 3 s.
 const CONNECT_WITHIN: Duration = Duration::from_secs(4);
 /// Maximum numbers of tested networks and service ports.
 const NETWORKS_MAX: usize = 16;
 const PORTS_MAX: usize = 16;
 
-/// Kind of the interfaces that lead to containers.
+/// Link type of the interfaces that containers attach to.
 const BRIDGE: &str = "bridge";
-/// Docker's default bridge, and the beginning of the names of its other bridges. Rules name interfaces, because each new
-/// network gets another subnet.
+/// Docker's default bridge, and the name prefix of its other bridges. The suggested rules match
+/// interfaces, because each new network gets another subnet.
 const DEFAULT_BRIDGE: &str = "docker0";
 const BRIDGE_PREFIX: &str = "br-";
-/// Beginning of the names of Podman's bridges.
+/// Name prefix of Podman's bridges.
 const PODMAN_PREFIX: &str = "podman";
-/// Beginning of the names of the agent's own tables.
+/// Name prefix of the agent's own nftables tables.
 const OWN_TABLES: &str = "sidecar_";
 
-/// Returns `None` if there is nothing to test, or this process lacks the privileges.
+/// Tests whether containers can reach the service ports. Returns `None` if there is nothing to
+/// test, or this process lacks the privileges.
 pub(super) async fn look(config: &Config, agent: &Agent, running: &Running) -> Option<Finding> {
     let bind_ip = running.overview.proxy.bind_ip?.to_string();
     let bind_ip: Ipv4Addr = bind_ip.parse().ok()?;
     let kernel = running.local.kernel.as_ref();
-    // The kernel leads connections to these from the containers to the instances.
+    // For these ports, the kernel data plane connects containers directly to the instances.
     let is_direct = |port: u16| {
         let port = kernel.and_then(|kernel| kernel.ports.get(&port));
         port.is_some_and(|port| !port.host_only)
@@ -123,7 +126,8 @@ fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeC
             IpAddr::V4(ip) => Some(*ip).filter(|ip| subnet.contains(ip)),
             IpAddr::V6(_) => None,
         };
-        // A bridge with a network card leads to other hosts, whose addresses are not known.
+        // Skip bridges with a physical interface: they lead to other hosts, whose addresses are
+        // unknown.
         let mut bridges = all.iter().filter(|bridge| {
             bridge.kind == BRIDGE && bridge.is_up && reach(bridge, all) == Reach::Inside
         });
@@ -131,7 +135,7 @@ fn clients(networks: &BridgeNetworks, all: &[Interface]) -> Vec<(String, BridgeC
             let gateway = bridge.addresses.iter().find_map(in_subnet)?;
             Some((bridge.index, gateway))
         })?;
-        // Engines assign addresses from the start of the subnet.
+        // Pick an address from the end of the subnet, as container engines assign from the start.
         let mut free = subnet.hosts().rev();
         let address =
             free.find(|ip| *ip != gateway && !networks.containers.contains(&IpAddr::V4(*ip)))?;
@@ -155,7 +159,7 @@ struct InputChain {
 }
 
 impl InputChain {
-    /// Whether it belongs to iptables, which uses nf_tables on current systems.
+    /// Whether the chain belongs to iptables, which uses nf_tables on current systems.
     fn is_of_iptables(&self) -> bool {
         self.family == "ip" && self.name == "INPUT"
     }
@@ -185,7 +189,8 @@ fn input_chain(chain: &BaseChain<'_>) -> Option<InputChain> {
     })
 }
 
-/// Returns whether this host has a bridge and filters packets to it, as far as this user may know.
+/// Returns whether this host has a bridge and filters incoming packets, as far as this user can
+/// tell.
 pub(in crate::commands) fn is_possible() -> bool {
     let has_bridge = interfaces()
         .iter()
@@ -198,7 +203,8 @@ fn is_ufw_enabled() -> bool {
     settings.lines().any(|line| line.trim() == "ENABLED=yes")
 }
 
-/// Returns the names of these bridges and of those that their engine will create. A final `*` stands for any text.
+/// Returns name patterns for these bridges and for those that their container engine will create. A
+/// trailing `*` is a wildcard.
 fn patterns(bridges: &[&str]) -> Vec<String> {
     let mut patterns = BTreeSet::new();
     for bridge in bridges {
@@ -218,7 +224,7 @@ fn patterns(bridges: &[&str]) -> Vec<String> {
 /// all chains.
 fn rule(chains: &[InputChain], is_ufw: bool, patterns: &[String], to: Ipv4Addr) -> String {
     let mut commands = Vec::new();
-    // Without any chain, iptables does not use nf_tables.
+    // If nf_tables has no chains, assume legacy iptables.
     let has_iptables = chains.is_empty() || chains.iter().any(InputChain::is_of_iptables);
     for pattern in patterns {
         let name = shell_word(&pattern.replace('*', "+"));

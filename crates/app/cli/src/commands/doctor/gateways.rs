@@ -1,7 +1,8 @@
-//! Check for containers without a route to the bind address of services.
+//! Checks for containers without a route to the services' bind address.
 //!
-//! That is right for most containers of an internal network, such as a database. So only a container that has tried to
-//! connect beyond its networks gets a warning, which its kernel counts.
+//! Having none is correct for most containers of an internal network, such as a database. So a
+//! container gets a warning only if the kernel's counters show that it has tried to connect beyond
+//! its networks.
 
 use std::{fs, net::IpAddr, time::Duration};
 
@@ -12,14 +13,14 @@ use problem::{Finding, Mark, Problem, shell_word};
 
 use crate::api_client::{agent::Agent, settings::Settings};
 
-/// Timeout for the engine.
+/// Timeout for requests to the Docker daemon.
 const ENGINE_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of containers with a warning, and of networks in a message.
 const LISTED_MAX: usize = 8;
-/// The network that the remedy creates.
+/// The Docker network that the suggested fix creates.
 const NETWORK: &str = "sidecar-services";
 
-/// The warnings for the host of an agent on this host.
+/// Returns the gateway warnings for this host, using the local agent's settings.
 pub(in crate::commands) async fn warnings(agent: &Agent) -> Vec<Finding> {
     let settings = Settings::of(agent).await;
     let Some(config) = settings.and_then(|settings| settings.config(&environment()).ok()) else {
@@ -36,7 +37,7 @@ pub(super) async fn look(config: &Config) -> Vec<Finding> {
         return Vec::new();
     }
     let clients = client_containers(&config.docker, bind_ip, Gateway::Absent, ENGINE_WITHIN).await;
-    // The source reports an engine that does not answer.
+    // Ignore errors: the discovery source reports a Docker daemon that does not respond.
     let clients = clients.unwrap_or_default().into_iter();
     let (failing, quiet): (Vec<_>, Vec<_>) = clients.partition(|client| has_tried(client, bind_ip));
     let warnings = failing.iter().take(LISTED_MAX);
@@ -99,7 +100,8 @@ fn warning(client: &ClientContainer, config: &Config) -> Problem {
         ))
 }
 
-/// The command that creates a network unless it exists. `options` end with a blank.
+/// Returns a shell command that creates a network unless it exists. Non-empty `options` must end
+/// with a space.
 pub(super) fn create_network(name: &str, options: &str) -> String {
     format!(
         "(docker network inspect {name} >/dev/null 2>&1 || docker network create {options}{name})"

@@ -1,5 +1,6 @@
-//! Remedies for an agent without a key. There, `sidecar join-token` makes the key of a new cluster, which is wrong
-//! wherever the key of an existing one is written down. The agent cannot know that.
+//! Adjusts the suggested fixes for an agent without a gossip key. On such a host,
+//! `sidecar join-token` generates the key of a new cluster, which is wrong if the key of an
+//! existing one is written down somewhere. The agent cannot know that.
 
 use api::schema::Overview;
 use config::Config;
@@ -18,7 +19,8 @@ use crate::{
 /// The command that agents of all versions propose for a missing key.
 pub(super) const NEW_LINE: &str = "sidecar join-token";
 
-/// Replaces each proposal of a new key if there is one already, or may be. `own` is the configuration of this shell.
+/// Replaces each suggestion to generate a new key if a key exists, or may exist. `own` is the
+/// configuration of this shell.
 pub(super) fn prefer_existing(
     findings: &mut [Finding],
     agent: &Settings,
@@ -55,7 +57,8 @@ pub(super) fn prefer_existing(
     }
 }
 
-/// Replaces the remaining proposals on a single host. Only a running cluster has to be converted with `join-token`.
+/// On a single host, replaces the remaining `join-token` suggestions with `sidecar invite`. Only a
+/// running cluster has to be converted with `join-token`.
 pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
     if !overview.is_single_host() || overview.status.encrypted != Some(false) {
         return;
@@ -76,7 +79,7 @@ pub(super) fn prefer_invitation(findings: &mut [Finding], overview: &Overview) {
     }
 }
 
-/// Returns the remedy that leads to a key that the agent does not use.
+/// Returns a fix that points to an existing key which the agent does not use.
 fn existing_key(
     agent: &Settings,
     own: Option<&Config>,

@@ -73,7 +73,8 @@ pub(super) async fn run(
     if let Some(index) = findings.iter().position(is_unreachable)
         && let Some(problem) = advice()
     {
-        // The other findings stay, because this machine may be about to become a host.
+        // Replace only this finding: the others still matter if this machine is about to become a
+        // host.
         findings.remove(index);
         findings.insert(0, problem.into());
     }
@@ -104,7 +105,8 @@ fn count(findings: &[Finding], mark: Mark) -> usize {
     findings.iter().filter(|step| step.state == mark).count()
 }
 
-/// `own` is the configuration of this shell. Without its `flags`, the service of this machine is left out.
+/// Runs all checks. `own` is the configuration of this shell. Without `flags`, this machine's
+/// systemd service is not checked.
 async fn look(
     place: Option<Place>,
     own: Result<Config, Vec<ConfigError>>,
@@ -115,7 +117,7 @@ async fn look(
         Some(agent) => agent::look(agent).await,
         None => (Vec::new(), None),
     };
-    // A guest needs nothing of its machine.
+    // A guest or a remote agent needs no checks of this machine.
     let is_guest = running
         .as_ref()
         .is_some_and(|running| running.overview.guest.is_some());

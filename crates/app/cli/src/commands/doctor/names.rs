@@ -1,7 +1,8 @@
-//! Check whether containers find the names of the agent's DNS server.
+//! Checks whether containers can resolve the names of the agent's DNS server.
 //!
-//! Docker gives containers the upstream servers of a resolver on the host, such as systemd-resolved, so a name that the host
-//! finds may be unknown to them. The check asks the name servers of a container from inside its network.
+//! Docker gives containers the upstream servers of a resolver on the host, such as
+//! systemd-resolved, so a name that resolves on the host may be unknown to them. The check queries
+//! a container's name servers from inside its network namespace.
 
 use std::{
     fs, io,
@@ -17,19 +18,19 @@ use problem::{Finding, Problem};
 
 use super::{agent::Running, gateways::create_network};
 
-/// Timeouts for the engine, and for a name server.
+/// Timeouts for the Docker daemon, and for a name server.
 const ENGINE_WITHIN: Duration = Duration::from_secs(3);
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// Maximum number of tested containers.
 const CONTAINERS_MAX: usize = 8;
-/// Number of name servers that resolvers use.
+/// Maximum number of name servers that resolvers use.
 const SERVERS_MAX: usize = 3;
 const DNS_PORT: u16 = 53;
 /// A query for the address of `services.sidecar`, which always exists.
 const QUERY: &[u8] = b"sc\x01\0\0\x01\0\0\0\0\0\0\x08services\x07sidecar\0\0\x01\0\x01";
 /// Files with the name servers of the host, in the order in which Docker uses them.
 const HOST_FILES: [&str; 2] = ["/etc/resolv.conf", "/run/systemd/resolve/resolv.conf"];
-/// The network that the remedy creates.
+/// The Docker network that the suggested fix creates.
 const NETWORK: &str = "sidecar-names";
 
 /// Answer of one name server.
@@ -37,7 +38,7 @@ const NETWORK: &str = "sidecar-names";
 enum LookupOutcome {
     Found,
     NoName,
-    /// It refuses, fails or is silent, so resolvers ask the next one.
+    /// The server refuses, fails or times out, so resolvers try the next one.
     None,
 }
 
@@ -47,12 +48,14 @@ struct Lookup {
     servers: Vec<IpAddr>,
     answers: Vec<LookupOutcome>,
     has_musl: bool,
-    /// Whether the agent's server is silent when it is asked directly. Docker's own server hides that.
+    /// Whether the agent's DNS server does not answer a direct query. Docker's embedded DNS server
+    /// hides that.
     is_agent_silent: bool,
 }
 
 impl Lookup {
-    /// glibc asks one server after the other. musl asks all at once, and takes the first answer.
+    /// Whether the container resolves the name. glibc tries one server after another; musl queries
+    /// all at once, and takes the first answer.
     fn succeeds(&self) -> bool {
         let first = self
             .answers
@@ -63,7 +66,8 @@ impl Lookup {
     }
 }
 
-/// Returns `None` without a DNS server or containers, or if this process lacks the privileges.
+/// Tests name resolution in containers. Returns `None` without a DNS server or containers, or if
+/// this process lacks the privileges.
 pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> {
     let listening = running.local.dns.as_ref()?.listening?;
     let clients = client_containers(
@@ -92,14 +96,15 @@ pub(super) async fn look(config: &Config, running: &Running) -> Option<Finding> 
         names.join(", ")
     );
     let problem = remedied(Problem::warning("dns", what), lookup, client, agent, config).await;
-    // Where some containers find the names, the others probably do not need them.
+    // If some containers resolve the names, the others probably do not need them.
     Some(match names.len() == results.len() {
         true => problem.into(),
         false => Finding::from(problem).passed(),
     })
 }
 
-/// Adds cause and remedy for one container. Containers find the agent's `server` at this address.
+/// Adds the cause and the fix for one container. `server` is the address at which containers reach
+/// the agent's DNS server.
 async fn remedied(
     problem: Problem,
     lookup: &Lookup,
@@ -126,7 +131,7 @@ async fn remedied(
     }
     let servers = [agent].into_iter().chain(others).take(SERVERS_MAX);
     let servers: Vec<String> = servers.map(|ip| ip.to_string()).collect();
-    // In all networks but the default one, Docker's own server asks these one after the other.
+    // In all networks but the default one, Docker's embedded DNS server tries these in order.
     let has_own_server = lookup.servers.iter().any(IpAddr::is_loopback);
     let network = (lookup.has_musl && !has_own_server).then_some(NETWORK);
     let place = network.map_or("", |_| ", outside of the default network");
@@ -144,12 +149,13 @@ async fn remedied(
         .run(creation.unwrap_or_default() + &line)
 }
 
-/// Whether `--dns` can name this server.
+/// Whether `docker run --dns` can point to this server.
 fn is_usable(server: SocketAddr) -> bool {
     server.port() == DNS_PORT && !server.ip().is_loopback() && !server.ip().is_unspecified()
 }
 
-/// The servers for all other names: those of the container, or else those of the host that it can reach.
+/// Returns the name servers to use for all other names: the container's own, or else those of the
+/// host that the container can reach.
 fn other_servers(own: &[IpAddr], agent: IpAddr) -> Vec<IpAddr> {
     let of_host = HOST_FILES
         .iter()
@@ -172,7 +178,8 @@ fn name_servers(file: &Path) -> Option<Vec<IpAddr>> {
     Some(servers.take(SERVERS_MAX).collect())
 }
 
-/// Asks the name servers of a container, and the `agent`; `None` if this process cannot enter its network. Blocks.
+/// Queries a container's name servers, and the `agent`; `None` if this process cannot enter its
+/// network namespace. Blocks.
 fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
     let process = client.process?;
     let inode = fs::metadata(format!("/proc/{process}/ns/net")).ok()?.ino();
@@ -196,7 +203,8 @@ fn look_up(client: &ClientContainer, agent: SocketAddr) -> Option<Lookup> {
     })
 }
 
-/// Asks one server from the network of a process; `None` if this process cannot enter it.
+/// Queries one server from the network namespace of a process; `None` if this process cannot enter
+/// it.
 fn ask_inside(process: u32, inode: u64, server: IpAddr) -> Option<LookupOutcome> {
     let any = match server {
         IpAddr::V4(_) => IpAddr::from(Ipv4Addr::UNSPECIFIED),

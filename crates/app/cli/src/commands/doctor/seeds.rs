@@ -22,7 +22,7 @@ pub(super) const NONE: &str = "none are set, so this host waits for others to jo
 const SEEDS_MAX: usize = 16;
 /// Timeout for a connection, and for reading a seed's clock.
 const TIMEOUT: Duration = Duration::from_secs(3);
-/// Clock offset from which it is reported, as timestamps of different hosts become confusing.
+/// Smallest clock offset that is reported, as timestamps of different hosts become confusing.
 const NOTABLE_OFFSET_SECONDS: f64 = 2.0;
 
 pub(super) async fn look(seeds: &Seeds) -> Vec<Finding> {
@@ -49,7 +49,7 @@ pub(super) async fn look(seeds: &Seeds) -> Vec<Finding> {
     findings.chain(clock(offsets)).collect()
 }
 
-/// Connects to a seed. Returns the offset of its clock, if its API answers.
+/// Connects to a seed. Returns the offset of its clock, if its API responds.
 async fn test(seeds: &Seeds, seed: &Seed) -> Result<Option<f64>, Problem> {
     if seeds.has_api_port(seed) {
         return Err(seeds.problem(seed, SeedErrorKind::UNREACHABLE, ""));

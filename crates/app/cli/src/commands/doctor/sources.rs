@@ -19,7 +19,7 @@ use crate::static_check;
 const CLUSTER_TIMEOUT: Duration = Duration::from_secs(10);
 /// Maximum number of problems of pods to show.
 const POD_PROBLEMS_MAX: usize = 8;
-/// Timeout for a ping of the engine.
+/// Timeout for a ping of the Docker daemon.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(3);
 
 pub(super) async fn look(config: &Config) -> Vec<Finding> {
@@ -86,7 +86,7 @@ async fn engine(endpoint: &EngineEndpoint, is_optional: bool) -> Result<Vec<Find
 async fn static_file(config: &Config) -> Result<Vec<Finding>, Problem> {
     let path = config.static_file.to_string_lossy();
     let command = format!("sidecar static check {}", shell_word(&path));
-    // The missing usable address has its own finding.
+    // This fails only without a usable address, which has its own finding.
     let Ok(checked) = static_check::check(config, config.static_file.clone()).await else {
         return Ok(Vec::new());
     };

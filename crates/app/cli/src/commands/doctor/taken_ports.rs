@@ -1,4 +1,5 @@
-//! Programs that have service ports. `doctor` looks for them, since an agent does not see the processes of other users.
+//! Finds the processes that occupy service ports. `doctor` does this because an agent cannot see
+//! the processes of other users.
 
 use std::net::SocketAddr;
 
@@ -11,10 +12,11 @@ use crate::api_client::agent::Agent;
 
 /// Process ID of the service manager, which holds the sockets of units that it starts on demand.
 const INIT: u32 = 1;
-/// Cause of a port in use in the words of the released agents that send no code.
+/// The cause text with which older agents, which send no problem code, report a port in use.
 const UNCODED_CAUSE: &str = "another program listens there, or on this port of all addresses";
 
-/// Adds the program, and the command that stops it, to each problem about a service port in use.
+/// Adds the owning process, and the command that stops it, to each problem about a service port in
+/// use.
 pub(super) async fn name_owners(agent: &Agent, problems: &mut [Problem]) {
     add_missing_codes(agent, problems).await;
     if !problems.iter().any(|problem| taken_port(problem).is_some()) {
@@ -45,7 +47,8 @@ fn taken_port(problem: &Problem) -> Option<(Protocol, u16)> {
     Some((protocol, problem.subject.parse().ok()?))
 }
 
-/// Recognises the problems of an older agent by their texts. Only the status of its proxy has the protocol.
+/// Adds codes to an older agent's problems, which are recognised by their text. The protocol is
+/// taken from its proxy status.
 async fn add_missing_codes(agent: &Agent, problems: &mut [Problem]) {
     let is_uncoded =
         |problem: &&mut Problem| problem.code.is_none() && problem.cause == UNCODED_CAUSE;

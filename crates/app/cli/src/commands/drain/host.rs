@@ -15,7 +15,7 @@ use crate::{
     },
 };
 
-/// Longest wait without `--wait`.
+/// Default of `--wait`.
 const WAIT: Duration = Duration::from_secs(30);
 
 pub(super) async fn run(
@@ -45,7 +45,8 @@ pub(super) async fn run(
     }
     let wait = options.wait.unwrap_or(WAIT);
     let response = match agent.set_host_drain(action, timeout, wait, is_forced).await {
-        // Single drains would look the same, but cover no later instance, and end with a restart of the container.
+        // Do not fall back to draining each instance: that would not cover later instances, and
+        // would end when a container restarts.
         Err(failure) if failure.is_not_found() => {
             return Err(Error::msg(format!(
                 "the agent of {hostname} has an older version, which cannot {action} a host; upgrade it, or run `sidecar \
@@ -73,7 +74,8 @@ fn exit(commanded: &HostCommanded) -> Exit {
     }
 }
 
-/// Whether the wait has ended before the instance was idle after a drain, or healthy after an undrain.
+/// Whether the wait timed out before the instance was idle after a drain, or healthy after an
+/// undrain.
 fn is_pending(instance: &HostInstance) -> bool {
     let has_connections = instance.connections.is_some_and(|count| count > 0);
     has_connections

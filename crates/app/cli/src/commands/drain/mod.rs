@@ -135,7 +135,8 @@ impl Options {
                 return Err(elsewhere(&agent, host, &what, &command).await);
             }
             (Ok(instance), _) => (Some(instance), send(&instance.id).await?),
-            // The agent accepts the command for a job of `docker compose run`.
+            // Try anyway: the agent also accepts the command for a one-off container of
+            // `docker compose run`.
             (Err(failure), Some(id)) if failure.exit == Exit::No => {
                 (None, send(id).await.map_err(|_| failure)?)
             }
@@ -152,7 +153,7 @@ impl Options {
         }
         let is_confirmed = match commanded.applied {
             Some(applied) => is_complete(&applied),
-            // Without a report of the agent, no host counts as confirmed.
+            // If the agent reports no confirmations, a requested wait counts as unconfirmed.
             None => self.wait.is_none(),
         };
         Ok(if is_confirmed {
@@ -191,7 +192,7 @@ impl Options {
     }
 }
 
-/// Says so if a draining instance still gets requests.
+/// Tells the user if a draining instance still serves sticky sessions.
 pub(super) fn tell_of_sessions(instance: &Instance) {
     if instance.sticky.as_deref() == Some("cookie") {
         tell(&format!(
@@ -231,7 +232,7 @@ async fn address_of(agent: &Agent, host: &str) -> Option<String> {
     Some(member.ip()?.to_string())
 }
 
-/// Adds the container of this name to the failure of a selection.
+/// If a container has the given name, mentions it in the error of a failed selection.
 fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
     match (failure.exit, subject.namesake()) {
         (_, None) => failure,
@@ -247,7 +248,8 @@ fn with_container(failure: Error, word: &str, subject: &Subject<'_>) -> Error {
     }
 }
 
-/// Selects the only instance that an ID, a service name or the start of an ID matches; those of `host` come first.
+/// Selects the single instance that matches an ID, a service name or an ID prefix, preferring
+/// instances on `host`.
 fn select<'a>(word: &str, host: &str, all: &'a [Instance]) -> Result<&'a Instance, Error> {
     let mut matching = by_name(word, all);
     matching.retain(|instance| !instance.is_gone());

@@ -1,4 +1,4 @@
-//! Callers of a service, for `explain`: the answer to "may I remove this service?". Pure.
+//! Callers of a service, for `explain`: the answer to "may I remove this service?". No I/O.
 
 use api::schema::{CallerKind, ServiceTraffic, TrafficSummary, Unit};
 

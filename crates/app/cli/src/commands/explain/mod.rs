@@ -21,7 +21,7 @@ use crate::{
     },
 };
 
-/// Hint for a service that is routed on a host with a firewall.
+/// Hint for a routed service on a host with a firewall.
 const FIREWALL: &str = "if containers on this host cannot connect, its firewall may drop their packets → sidecar doctor";
 
 /// What is to be explained.
@@ -74,7 +74,7 @@ pub(super) async fn run(
             lines.extend(warnings.iter().map(|step| finding::line(step, output)));
         }
         output.lines(&lines)?;
-        // Last, since a host that is down delays them.
+        // Print the traffic last, since a host that is down delays it.
         if let Some(service) = service {
             output.lines(&http_hint(&agent, service, &explanation).await)?;
             let lines = calls(&agent, service, output).await;
@@ -88,7 +88,8 @@ pub(super) async fn run(
     })
 }
 
-/// Names the option for a service of a project whose errors and latency are unknown, unless a step names the hosts that lack it.
+/// Returns a hint to enable mode http for a project's service whose errors and latency are not
+/// measured, unless a step already names the hosts that lack it.
 async fn http_hint(agent: &Agent, name: &str, explanation: &Explanation) -> Option<String> {
     let mut steps = explanation.parts.iter().flat_map(|part| &part.steps);
     if !name.contains('/') || steps.any(|step| step.step == routes::MODE_PART) {
@@ -136,7 +137,8 @@ fn may_drop_containers() -> bool {
     return false;
 }
 
-/// Returns the agent's explanation. If it has none, as an older agent, this process makes it from its documents.
+/// Returns the agent's explanation. An older agent lacks the endpoint, so this process then builds
+/// the explanation from its other responses.
 async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Explanation, Error> {
     match agent.explanation(subject).await {
         Err(failure) if failure.exit == Exit::No => {}
@@ -163,7 +165,8 @@ async fn fetch(agent: &Agent, subject: &str, flags: &AgentFlags) -> Result<Expla
     Ok(explain(subject, &world))
 }
 
-/// Returns the engine that the agent follows. If it does not publish its settings, those of this process are used.
+/// Returns the container engine that the agent uses. If the agent does not publish its settings,
+/// those of this process are used.
 async fn engine(agent: &Agent, flags: &AgentFlags) -> Option<Engine> {
     let config = match Settings::of(agent).await {
         Some(settings) => settings.config(&environment()).ok()?,

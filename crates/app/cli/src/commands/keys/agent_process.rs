@@ -1,6 +1,6 @@
-//! Evidence that this process and the running agent have the same files.
+//! Checks whether this process and the running agent see the same files.
 //!
-//! An agent in a container has a state directory of its own, under the same path as the host's.
+//! An agent in a container has its own state directory, under the same path as the host's.
 
 use std::{fs, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -13,20 +13,21 @@ pub(super) struct AgentProcess(u32);
 impl AgentProcess {
     /// Returns the owner of the gossip port; `None` if this user or this container cannot see it.
     pub(super) fn of(config: &Config) -> Option<Self> {
-        // The proxy may have the TCP port.
+        // Look up the UDP port, because the proxy process may own the TCP port.
         let owner = net::port_owner::of(catalog::Protocol::Udp, config.gossip_bind)?;
         Some(Self(owner.pid))
     }
 
-    /// Returns whether an absolute path leads to the same file here as for the agent; `None` if the agent has none.
+    /// Returns whether an absolute path refers to the same file here as for the agent; `None` if
+    /// the agent has no such file.
     pub(super) fn shares(self, path: &Path) -> Option<bool> {
         let identity = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
         let of_agent = format!("/proc/{}/root{}", self.0, path.display());
         Some(Some(identity(of_agent.as_ref())?) == identity(path))
     }
 
-    /// Returns the start of a command that runs a program in the agent's container, whose ID is part of its control
-    /// group.
+    /// Returns the `docker exec` or `podman exec` prefix for the agent's container, whose ID is
+    /// taken from its cgroup.
     pub(super) fn exec(self) -> Option<String> {
         exec_in(&fs::read_to_string(format!("/proc/{}/cgroup", self.0)).ok()?)
     }

@@ -105,7 +105,8 @@ fn report(expelled: &Expelled) -> Vec<String> {
     lines
 }
 
-/// Names the hosts whose replaced proxies do not learn of an expulsion.
+/// Returns a warning about hosts with version 0.4, whose replaced proxy processes do not learn of
+/// an expulsion.
 fn warning_of_earlier(expelled: &Expelled, hosts: &[Host]) -> Option<String> {
     // Versions before 0.4.0 have no expulsions.
     let earlier = hosts

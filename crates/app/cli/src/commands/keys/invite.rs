@@ -1,6 +1,8 @@
-//! `sidecar invite`: prints a line that admits hosts for a short time or a guest, and has no gossip key.
+//! `sidecar invite`: prints a join line without a gossip key, which admits hosts for a short time,
+//! or a guest.
 //!
-//! An agent that is alone and has no key begins a private cluster first. This command makes the secret. The agent gets only what it needs to recognise it.
+//! An agent that is alone and has no key first creates a private cluster. This command generates
+//! the secret; the agent gets only what it needs to verify it.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -32,13 +34,13 @@ use crate::{
     terminal::output::{Output, tell},
 };
 
-/// Time for which a line is valid by default: that of a host, and that of a guest.
+/// Default validity of a join line: for a host, and for a guest.
 const TTL: Duration = Duration::from_secs(600);
 const GUEST_TTL: Duration = Duration::from_secs(8 * 3600);
 /// Maximum length of a guest's name, and maximum number of names in its invitation. All members store them.
 const NAME_BYTES_MAX: usize = 48;
 const ONLY_MAX: usize = 64;
-/// Maximum time for which a line is valid.
+/// Maximum validity of a join line.
 const TTL_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 
 /// Command line options.
@@ -124,7 +126,8 @@ pub(crate) async fn run(
     }
 }
 
-/// Lets an agent without a key begin a private cluster. While it is alone, `--via` also selects one of its networks.
+/// Makes an agent without a key create a private cluster. While the agent is alone, `--via` also
+/// selects its advertised address.
 async fn with_key(
     running: KeyAgent,
     options: &Options,
@@ -142,7 +145,7 @@ async fn with_key(
         may_leave: false,
     };
     let (running, joined) = match give_line(running, &options.connection, flags, &order).await {
-        // An earlier version has no stored line, and keeps its address.
+        // An older agent cannot store a join line, and keeps its address.
         Err(_) if had_key => return KeyAgent::await_start(&options.connection, "invite").await,
         outcome => outcome?,
     };
@@ -155,7 +158,8 @@ async fn with_key(
     Ok(running)
 }
 
-/// On a host with several networks, the agent cannot know the one in which the next host is.
+/// On a host with several networks, suggests another address: the agent cannot know which network
+/// the next host is in.
 fn tell_other_address(running: &KeyAgent) {
     let Some(address) = running.hosts.first().and_then(Host::ip) else {
         return;
@@ -230,7 +234,7 @@ async fn invite_host(
     let token = JoinToken {
         key: Invited { secret, inviter }.as_key(),
         is_invitation: true,
-        // The host gets the protection of gossip with the keys.
+        // The new host learns whether gossip is encrypted when it receives the keys.
         is_open: false,
         is_private: running.config.gossip_security.is_private,
         cluster_name: running.config.cluster_name.clone(),
@@ -245,7 +249,7 @@ async fn invite_host(
         invitation.by
     ));
     if io::stdout().is_terminal() {
-        // Not as a message, which is broken at the terminal's width.
+        // Bypass `tell`, which would wrap the command at the terminal's width.
         let _ = Output::stderr().write(&format!("\n  sudo sidecar join {}\n\n", *token.encode()));
     }
     Ok(Exit::Ok)

@@ -30,7 +30,8 @@ use crate::{
     },
 };
 
-/// Time for the agent to start anew, to join and to route. Its old connections alone may take 7 s to close.
+/// Retry policy while the agent restarts, joins and starts routing. Its old connections alone may
+/// take 7 s to close.
 const JOINING: Retry = Retry {
     within: Duration::from_secs(20),
     interval: POLL_INTERVAL,
@@ -129,7 +130,7 @@ fn read_pasted(input: &mut dyn BufRead, text: &mut String) -> io::Result<()> {
     }
 }
 
-/// Returns the line in a text, which may be all that `sidecar invite` has printed.
+/// Extracts the join line from `text`, which may be the whole output of `sidecar invite`.
 fn line_in(text: &str) -> Result<JoinToken, Error> {
     let token = token::find(text).and_then(|line| JoinToken::parse(&line));
     token.map_err(|error| {
@@ -142,7 +143,7 @@ fn line_in(text: &str) -> Result<JoinToken, Error> {
     })
 }
 
-/// Gives an order to the agent. Returns the agent as it runs afterwards, and its answer.
+/// Sends a join request to the agent. Returns the agent as it runs afterwards, and its response.
 pub(super) async fn give_line(
     running: KeyAgent,
     connection: &Connection,
@@ -157,7 +158,8 @@ pub(super) async fn give_line(
              over this join line; `sudo sidecar doctor` shows how to fix it",
         ));
     }
-    // A restart of the agent would break the requests of a second command. Without the lock, the proof fails and says why.
+    // Lock out concurrent commands, whose requests the agent's restart would break. If locking
+    // fails, creating the proof fails too and reports why.
     let directory = state_directory(&running.config)?.to_owned();
     let _lock = blocking(move || command_proof::lock(&directory)).await;
     let before = running.agent.overview().await?;
@@ -189,7 +191,8 @@ pub(super) async fn give_line(
     ))
 }
 
-/// Waits until the agent is ready, with peers if it should have some. A member may still wait for a part of its own host.
+/// Waits until the agent is ready, with peers if it should have some. Also succeeds if it has
+/// joined but still waits for a local component.
 async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Error> {
     let is_member = |overview: &Overview| !has_peers || overview.hosts.alive > 1;
     match poll(agent, |overview| {
@@ -217,14 +220,15 @@ async fn await_membership(agent: &Agent, has_peers: bool) -> Result<Overview, Er
     Err(problem.into())
 }
 
-/// Waits for an overview that `is_reached`. The error is the last one that was not.
+/// Polls until the overview satisfies `is_reached`. On timeout, the error holds the last overview
+/// received.
 async fn poll(
     agent: &Agent,
     is_reached: impl Fn(&Overview) -> bool,
 ) -> Result<Overview, Option<Box<Overview>>> {
     let mut last = None;
     let attempt = async || {
-        // The API is closed while the agent starts anew.
+        // The API is unavailable while the agent restarts.
         let overview = agent.overview().await.map_err(drop)?;
         if is_reached(&overview) {
             return Ok(overview);

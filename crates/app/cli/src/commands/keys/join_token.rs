@@ -1,10 +1,12 @@
-//! `sidecar join-token`: prints the line with which hosts join a private cluster, and changes its keys.
+//! `sidecar join-token`: prints the join line of a private cluster, and changes the cluster's keys.
 //!
-//! The secret is read from the state directory, and never from the API. The agent changes the keys of the cluster; this
-//! command only asks for it. If an agent with keys runs, the line has a key that this agent accepts, see `keys::join::key_probe`.
+//! The secret is read from the state directory, never from the API. The agent changes the cluster's
+//! keys; this command only requests that. If an agent with keys is running, the line has a key that
+//! this agent accepts; see `keys::join::key_probe`.
 //!
-//! The key may also come from the agent's key file or from the variables of this process. Other users cannot read a key
-//! that this command stores. It stores none if an agent runs whose API does not answer. `--without` refuses an unknown name.
+//! The key may also come from the agent's key file or from this process's variables. Other users
+//! cannot read a key that this command stores. It stores none if an agent is running but its API
+//! does not respond. `--without` rejects an unknown name.
 
 use std::{
     fs, io,
@@ -107,8 +109,8 @@ pub(crate) async fn run(
     Ok(Exit::Ok)
 }
 
-/// Returns the token of this host's cluster. A key of the running agent comes first, then one that is written in the settings
-/// of the service.
+/// Returns the join token of this host's cluster. The running agent's key takes precedence over one
+/// in the settings of the systemd service.
 async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<JoinToken, Error> {
     let written = if running.as_ref().is_some_and(KeyAgent::has_key) {
         None
@@ -136,10 +138,10 @@ async fn current_token(running: Option<KeyAgent>, flags: &AgentFlags) -> Result<
     }
 }
 
-/// Returns the configuration of the service if that has a key which no agent uses yet.
+/// Returns the configuration of the systemd service if it has a key that no agent uses yet.
 ///
 /// # Errors
-/// If a key is written in its file and has no effect: a new one would begin a second cluster.
+/// If its file contains a key that has no effect: a new key would create a second cluster.
 pub(super) async fn service_with_key(
     flags: &AgentFlags,
     is_running: bool,
@@ -177,7 +179,7 @@ pub(super) async fn service_with_key(
     Ok(config)
 }
 
-/// Result of the test of a key at the gossip port.
+/// Result of testing a key against the agent's gossip port.
 enum KeyTest {
     Accepted,
     Rejected,
@@ -194,7 +196,7 @@ impl Options {
         }
     }
 
-    /// Returns the command with the flags of its change.
+    /// Returns this subcommand with its key-change flags, for use in messages.
     fn command(&self) -> String {
         let change = self.change().map(|change| format!(" --{change}"));
         let without = self
@@ -207,7 +209,8 @@ impl Options {
         )
     }
 
-    /// Asks the agent for a change. Returns whether it is complete, and lists the hosts that do not follow it.
+    /// Asks the agent to change the keys, and prints the hosts that did not apply the change.
+    /// Returns whether it is complete.
     async fn request(&self, change: &str, running: &KeyAgent) -> Result<bool, Error> {
         let (agent, proof) = (&running.agent, running.proof(&[])?);
         let report = agent.change_keys(change, &self.without, proof).await?;
@@ -280,12 +283,12 @@ impl KeyAgent {
         })
     }
 
-    /// Tests a key at the bound gossip address, or at the announced one if only that answers.
+    /// Tests a key at the bound gossip address, or at the advertised one if only that responds.
     async fn test_key(&self, keys: &KeyDocument) -> KeyTest {
         let own = self.hosts.first();
         let announced = own.and_then(|host| host.address.as_ref()?.parse().ok());
         let bound = reachable(self.config.gossip_bind);
-        // A list of allowed networks seldom has the loopback address.
+        // With an allow list, try the advertised address first: such lists seldom include loopback.
         let mut addresses = [Some(bound), announced];
         if !self.config.gossip_security.allow_from.is_empty() {
             addresses.reverse();
@@ -306,7 +309,7 @@ impl KeyAgent {
         KeyTest::Unanswered
     }
 
-    /// Returns the keys with which an agent that gossips in plain text is to be restarted.
+    /// Returns the keys with which to restart an agent that gossips in plain text.
     fn first_keys(&self) -> Result<KeyDocument, Error> {
         let directory = state_directory(&self.config)?;
         if self.shares(directory) == Some(false) || self.settings.is_of_another_network() {
@@ -411,8 +414,8 @@ fn stored(directory: Option<&Path>) -> Result<Option<StoredKeys>, Error> {
 /// Returns the keys in the state directory, or stores new ones. `is_open` is for a running cluster in plain text.
 fn stored_or_new(directory: &Path, is_open: bool) -> Result<KeyDocument, Error> {
     let keys = stored(Some(directory))?.map(|stored| stored.document);
-    // Private keys beside hosts in plain text are left from an earlier time: an agent that started with them would lose
-    // contact, and other hosts may have newer ones.
+    // Ignore private keys if the cluster gossips in plain text. They are leftovers: an agent that
+    // started with them would lose contact, and other hosts may have newer ones.
     if let Some(keys) = keys.filter(|keys| !is_open || keys.protection == Protection::Open) {
         return Ok(keys);
     }
@@ -457,7 +460,7 @@ mod tests {
             token_without_agent(&self.config(&[])).await.unwrap()
         }
 
-        /// The token beside an agent in plain text that knows three hosts.
+        /// Returns the token while an unencrypted agent that knows three hosts is running.
         async fn token_in_plain_text(&self) -> JoinToken {
             let host = |name: &str| json!({ "name": name, "state": "alive", "kind": "sidecar" });
             let hosts = serde_json::from_value(json!([host("h1"), host("h2"), host("h3")]));

@@ -15,15 +15,15 @@ use problem::{Error, Exit};
 use super::agent_process::AgentProcess;
 use crate::api_client::{address::Connection, agent::Agent, retry::Retry, settings::Settings};
 
-/// Maximum number of hosts in a line: one that answers is enough.
+/// Maximum number of seeds in a join line: one that responds is enough.
 const SEEDS_MAX: usize = 3;
-/// The wait for an agent that has just been started.
+/// Retry policy for an agent that has just been started.
 const START: Retry = Retry {
     within: Duration::from_secs(3),
     interval: POLL_INTERVAL,
 };
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(25);
-/// Reason of a refusal.
+/// Error reason for an agent whose state directory differs from this shell's.
 pub(super) const OTHER_DIRECTORY: &str =
     "the running agent does not use the state directory of this shell";
 
@@ -32,17 +32,17 @@ pub(super) struct KeyAgent {
     pub(super) agent: Agent,
     pub(super) settings: Settings,
     pub(super) config: Config,
-    /// Its live members, itself first.
+    /// The cluster's live members, this host first.
     pub(super) hosts: Vec<Host>,
-    /// Reason why it does not have the keys of its cluster.
+    /// Why the agent does not have its cluster's keys, if it is excluded.
     pub(super) exclusion: Option<String>,
     process: Option<AgentProcess>,
-    /// The user's command after the program's name, for remedies.
+    /// The user's command line without the leading `sidecar`, for suggested fixes.
     pub(super) command: String,
 }
 
 impl KeyAgent {
-    /// Returns `None` if no agent runs on this host. Fails if its cluster keeps it out.
+    /// Finds this host's agent; `None` if none is running. Fails if its cluster has excluded it.
     pub(super) async fn find(
         connection: &Connection,
         command: &str,
@@ -51,7 +51,8 @@ impl KeyAgent {
         running.map(Self::admitted).transpose()
     }
 
-    /// Returns the agent, which may be starting or restarting. Its cluster may keep it out.
+    /// Waits for this host's agent, which may be starting or restarting. Succeeds even if its
+    /// cluster has excluded it.
     pub(super) async fn await_start(connection: &Connection, command: &str) -> Result<Self, Error> {
         let find = async || {
             Self::find_any(connection, command)
@@ -86,7 +87,8 @@ impl KeyAgent {
             Err(failure) if failure.exit != Exit::Unreachable => return Err(failure),
             Err(failure) => failure,
         };
-        // An agent that does not answer this process, for example without its TLS certificate, runs nevertheless.
+        // An agent may be running even if this process cannot reach it, for example without its TLS
+        // certificate.
         if !api_beacon::published().iter().any(|api| api.port() == port) {
             return Ok(None);
         }
@@ -104,7 +106,7 @@ impl KeyAgent {
         running.ok_or_else(no_agent)?.require_join_line()
     }
 
-    /// Checks that the agent has a join line, and that its cluster does not keep it out.
+    /// Checks that the agent has a join line, and that its cluster has not excluded it.
     pub(super) fn require_join_line(self) -> Result<Self, Error> {
         let running = self.admitted()?;
         if running.has_secret(VARIABLE) {
@@ -127,12 +129,13 @@ impl KeyAgent {
                        run the command with the agent's own binary";
         let config = settings.config(&environment());
         let config = config.map_err(|_| Error::msg(unknown))?;
-        // Older agents lack this document.
+        // Older agents lack this endpoint.
         let exclusion = agent.exclusion().await.unwrap_or_default();
         let mut hosts = agent.hosts().await?.hosts;
         hosts.retain(|host| host.state == HostState::Alive);
         hosts.sort_by_key(|host| !host.own);
-        // In another network, the port belongs to the forwarder of the container engine.
+        // If the agent is in another network namespace, the port belongs to Docker's port
+        // forwarder.
         let process = AgentProcess::of(&config).filter(|_| !settings.is_of_another_network());
         Ok(Self {
             agent,
@@ -156,7 +159,7 @@ impl KeyAgent {
         self.settings.value(name) == Some(HIDDEN)
     }
 
-    /// Returns the addresses for a line, this host's first.
+    /// Returns the seed addresses for a join line, this host's first.
     pub(super) fn seeds(&self) -> Vec<String> {
         let agents = self
             .hosts
@@ -165,18 +168,19 @@ impl KeyAgent {
         seeds(agents.filter_map(|host| host.address.clone()))
     }
 
-    /// Whether a path leads to the same file here as for the agent; `None` if its process is unknown or has no such file.
+    /// Whether a path refers to the same file here as for the agent; `None` if the agent's process
+    /// is unknown or has no such file.
     pub(super) fn shares(&self, path: &Path) -> Option<bool> {
         self.process?.shares(path)
     }
 
-    /// Returns the failure of a command that does not have the agent's files and variables.
+    /// Returns the error for a command that lacks access to the agent's files and variables.
     pub(super) fn refusal(&self, reason: &str) -> Error {
         let remedy = in_container(self.process, &self.command);
         Error::msg(format!("{reason}; {remedy}"))
     }
 
-    /// Returns the proof for one order to the agent, with this `content`.
+    /// Creates the single-use proof that authorises one request to the agent and carries `content`.
     pub(super) fn proof(&self, content: &[u8]) -> Result<Option<Proof>, Error> {
         let directory = state_directory(&self.config)?;
         if self.shares(directory) == Some(false) {
@@ -184,13 +188,13 @@ impl KeyAgent {
         }
         match Proof::create(directory, content) {
             Ok(proof) => Ok(Some(proof)),
-            // The agent takes no proofs, and says why.
+            // The agent accepts no proofs. Send the request without one, so that it reports why.
             Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(None),
             Err(error) => Err(trouble(directory, &error)),
         }
     }
 
-    /// Returns an agent that was not asked.
+    /// Returns a `KeyAgent` for tests, without contacting an agent.
     #[cfg(test)]
     pub(super) fn scripted(config: Config, hosts: Vec<Host>) -> Self {
         Self {
@@ -219,7 +223,7 @@ fn in_container(process: Option<AgentProcess>, command: &str) -> String {
     )
 }
 
-/// Returns the first addresses in the form that a line has.
+/// Returns the first few addresses in join line format, without the default port.
 pub(super) fn seeds(addresses: impl Iterator<Item = String>) -> Vec<String> {
     let without_default_port = |seed: String| match seed.strip_suffix(&format!(":{SEED_PORT}")) {
         Some(host) => host.trim_matches(['[', ']']).to_owned(),

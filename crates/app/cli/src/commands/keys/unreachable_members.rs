@@ -1,6 +1,7 @@
-//! Connection test from a host that has just joined to the addresses that the members advertise.
+//! Tests connections from a host that has just joined to the addresses that the members advertise.
 //!
-//! The join itself proves only the address in the line, which `invite --via` may have taken from another network.
+//! The join itself proves only the address in the join line, which `invite --via` may have taken
+//! from another network.
 
 use std::{net::SocketAddr, time::Duration};
 

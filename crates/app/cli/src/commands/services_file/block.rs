@@ -1,10 +1,11 @@
-//! The block of lines in a file like `/etc/services` that sidecar maintains, separated from all other lines. Pure.
+//! The block of lines in a file like `/etc/services` that sidecar maintains, separated from all
+//! other lines. No I/O.
 
 use std::collections::BTreeSet;
 
 use super::entries::Ports;
 
-// `packaging/postrm` removes the block by the beginnings of these lines.
+// `packaging/postrm` finds the block by the prefixes of these lines.
 const BEGIN: &str = "# BEGIN services of sidecar, which rewrites all lines up to their END";
 const END: &str = "# END services of sidecar";
 /// Prefix that identifies the first line of the block, in case later versions change the rest.
@@ -26,7 +27,7 @@ pub(super) struct Others<'a> {
 }
 
 impl<'a> Others<'a> {
-    /// Splits a file, which may have no block yet.
+    /// Splits a file around the block, which may not exist yet.
     pub(super) fn of(file: &'a [u8]) -> Result<Self, BadBlock> {
         let bad = |line, what| Err(BadBlock { line, what });
         // Number of the line with a BEGIN that has no END yet.
@@ -52,7 +53,7 @@ impl<'a> Others<'a> {
         }
     }
 
-    /// Returns the names of the ports of a protocol outside the block.
+    /// Returns the port names that lines outside the block define for a protocol.
     pub(super) fn names(&self, protocol: &str) -> BTreeSet<String> {
         let mut names = BTreeSet::new();
         for line in String::from_utf8_lossy(&self.with("")).lines() {

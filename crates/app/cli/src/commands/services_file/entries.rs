@@ -1,4 +1,4 @@
-//! Names for the well-known ports of services. Pure.
+//! Names for the well-known ports of services. No I/O.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 
@@ -16,9 +16,9 @@ pub(super) struct Entries {
     pub(super) left_out: BTreeSet<String>,
 }
 
-/// Returns names for all services with a ServicePort, healthy or not: a service keeps its port while it exists. If
-/// several services claim a port, the one that the agent routes gets it, or without a route the oldest claim that
-/// is not left out for another service.
+/// Returns names for all services with a ServicePort, healthy or not: a service keeps its port
+/// while it exists. If several services claim a port, the one that the agent routes gets it.
+/// Without a route, the oldest claim that is not excluded in favour of another service gets it.
 pub(super) fn entries(instances: &Instances, routes: &Routes) -> Entries {
     let mut entries = Entries::default();
     add(&mut entries, Protocol::Tcp, instances, routes);

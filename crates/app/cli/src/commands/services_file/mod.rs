@@ -80,7 +80,7 @@ async fn ask(agent: &Agent) -> Result<Entries, Error> {
     let overview = agent.overview().await?;
     let routes = agent.routes().await?;
     if routes.routes.is_empty() && routes.udp_routes.is_empty() && !overview.status.ready {
-        // An empty result would look as if there were no services.
+        // Fail, because an empty result would look as if there were no services.
         let awaited = overview.status.awaited.join(", ");
         return Err(Error::msg(format!(
             "the agent at {} does not know the cluster yet; it is waiting for: {awaited}",
@@ -91,7 +91,8 @@ async fn ask(agent: &Agent) -> Result<Entries, Error> {
     Ok(entries(&instances, &routes))
 }
 
-/// Runs until the file cannot be written, or the agent rejects the request for good.
+/// Keeps the file up to date until it cannot be written, or the agent permanently rejects the
+/// request.
 async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Error> {
     let mut changes = None;
     let mut trouble = Notices::default();
@@ -113,7 +114,7 @@ async fn watch(agent: &Agent, file: &mut ServicesFile<'_>) -> Result<Exit, Error
     }
 }
 
-/// Returns when the services may have changed.
+/// Waits until the services may have changed.
 async fn next_change(agent: &Agent, changes: &mut Option<Subscription>) {
     let Some(subscription) = changes else {
         // Changes before the subscription are unknown, so update now.

@@ -1,6 +1,7 @@
 //! `sidecar status`: this host, its cluster, the projects and the worst problems, on one screen.
 //!
-//! It only selects from the documents of the agent. Each line that leaves something out names the command that has the rest.
+//! The command only selects from the agent's responses. Each line that omits something names the
+//! command that shows the rest.
 
 mod report;
 mod screen;
@@ -50,14 +51,15 @@ pub(super) async fn run(options: &Options, output: &mut Output) -> Result<Exit, 
     Ok(Exit::Ok)
 }
 
-/// Returns the one warning by which `doctor` refers to this command, if that has problems beyond those of the agent's host.
+/// Returns the warning with which `doctor` refers to `sidecar status`, if the cluster has problems
+/// beyond those of the agent's host.
 pub(super) async fn referral(agent: &Agent) -> Option<Problem> {
     report::referral(&Box::pin(read(agent)).await.ok()?)
 }
 
-/// Reads all but the evidence of checks.
+/// Fetches everything except the descriptions of failed health checks.
 async fn read(agent: &Agent) -> Result<Documents, Error> {
-    // These wait for silent hosts, during which the catalog may change.
+    // Fetch these first: they wait for unresponsive hosts, and the catalog may change meanwhile.
     let (local, cluster, failing) = tokio::join!(
         agent.probed(),
         agent.cluster_problems(),

@@ -1,4 +1,4 @@
-//! The content of `sidecar status`, which is also its JSON. Pure.
+//! The content of `sidecar status`, which is also its JSON. No I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -22,7 +22,7 @@ use crate::{
     terminal::text::{age, some_of},
 };
 
-/// All that the command has read.
+/// All API responses that `sidecar status` has fetched.
 #[derive(Debug, Default)]
 pub(super) struct Documents {
     pub(super) overview: Overview,
@@ -31,7 +31,7 @@ pub(super) struct Documents {
     pub(super) services: Vec<ServiceSummary>,
     pub(super) instances: Vec<Instance>,
     pub(super) hosts: Vec<Host>,
-    /// Evidence of a failed check, by service.
+    /// Description of a failed health check, by service.
     pub(super) checks: HashMap<String, String>,
     pub(super) failing: Failing,
     /// Addresses to which the APIs of this machine's agents are bound.
@@ -53,7 +53,7 @@ impl Documents {
     }
 }
 
-/// Keys are added, never changed.
+/// The result of `sidecar status`. Its JSON keys may be added to, but never changed.
 #[derive(Debug, Serialize)]
 pub(super) struct Report<'a> {
     pub(super) overview: &'a Overview,
@@ -64,14 +64,15 @@ pub(super) struct Report<'a> {
     pub(super) up: usize,
     pub(super) degraded: usize,
     pub(super) down: usize,
-    /// Hosts by service and project. A service that is down may have none.
+    /// The hosts of each service, by project and service name. A service that is down may have
+    /// none.
     pub(super) projects: BTreeMap<&'a str, BTreeMap<&'a str, BTreeSet<&'a str>>>,
-    /// Failures first.
+    /// The problems, failures first.
     pub(super) problems: Vec<Finding>,
-    /// Where to learn more about the first of them.
+    /// Where to learn more about the first problem.
     #[serde(skip)]
     pub(super) next_step: Option<String>,
-    /// Notes that are no problems.
+    /// Informational notes that are not problems.
     pub(super) hints: Vec<Finding>,
 }
 
@@ -136,7 +137,7 @@ impl<'a> Report<'a> {
     }
 }
 
-/// Sums up the problems that are not in the register of this host.
+/// Summarises, in one warning, the problems that this host's agent has not registered itself.
 pub(super) fn referral(documents: &Documents) -> Option<Problem> {
     let count =
         of_hosts(documents).len() + of_services(documents).len() + of_members(documents).count();
@@ -149,7 +150,8 @@ pub(super) fn referral(documents: &Documents) -> Option<Problem> {
     Some(Problem::warning("cluster", what).run("sidecar status"))
 }
 
-/// For the problems of a host that is `doctor`, as their remedies need their whole text.
+/// Returns where to learn more about a problem. For a host's own problems that is `doctor`, which
+/// shows their fixes in full.
 fn next_step(ClusterProblem { hosts, problem }: &ClusterProblem) -> String {
     let says_more = ["sidecar explain ", "sidecar members"]
         .iter()
@@ -169,8 +171,8 @@ fn with_hosts(ClusterProblem { hosts, mut problem }: ClusterProblem) -> Problem 
     problem
 }
 
-/// Returns the address of the page. The user's browser is seldom on the agent's host, so it is not a loopback address if the API
-/// is open at the host's own.
+/// Returns the web UI's URL. The user's browser is seldom on the agent's host, so prefers the
+/// host's own address to loopback if the API listens on it.
 fn page(place: &Place, own: Option<IpAddr>, documents: &Documents) -> String {
     let is_open =
         |bound: &&SocketAddr| bound.ip().is_unspecified() && bound.port() == place.address.port;
@@ -227,7 +229,7 @@ fn problems(documents: &Documents) -> Vec<ClusterProblem> {
         Problem::failed("agent", "the agent is not ready")
             .because(format!("it is waiting for: {}", status.awaited.join(", ")))
     });
-    // Among failures, so that it comes before all that it puts in doubt.
+    // Rank a stale catalog as a failure, so that it precedes everything that it makes unreliable.
     let stale = status.staleness().map(|stale| Problem {
         severity: Severity::Failed,
         ..stale
@@ -238,7 +240,8 @@ fn problems(documents: &Documents) -> Vec<ClusterProblem> {
     let (failures, warnings): (Vec<_>, Vec<_>) = own
         .cloned()
         .partition(|own| own.severity == Severity::Failed);
-    // A host is alone because the others are dead, and it misses services for any of these reasons.
+    // These failures are usually effects: a host is alone because the others are dead, and services
+    // are missing for any of these reasons.
     let (effects, failures): (Vec<_>, Vec<_>) = failures
         .into_iter()
         .partition(|own| own.part == "seeds" || own.code == Some(Code::MissingService));
@@ -263,7 +266,8 @@ fn of_members(documents: &Documents) -> impl Iterator<Item = &ClusterProblem> {
     reported.filter(|entry| !is_in_line_of_service(&entry.problem, documents))
 }
 
-/// Whether a warning is about an unhealthy instance, and adds nothing to the line of its service or of a running deploy.
+/// Whether a warning about an unhealthy instance adds nothing to the line about its service or
+/// about a running deploy.
 fn is_in_line_of_service(problem: &Problem, documents: &Documents) -> bool {
     if problem.part != "check" || problem.severity == Severity::Failed {
         return false;

@@ -1,4 +1,4 @@
-//! The text of `sidecar status`, within the rows of a small terminal. Pure.
+//! The text of `sidecar status`, within the rows of a small terminal. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -13,13 +13,13 @@ use crate::terminal::{
     wrap::{columns, wrapped},
 };
 
-/// A terminal of 24 rows also shows the typed command and the next prompt.
+/// Rows available in a 24-row terminal, which also shows the typed command and the next prompt.
 const ROWS: usize = 22;
-/// Width by which a pipe gets the same selection as such a terminal.
+/// Width assumed for a pipe, so that it gets the same selection of lines as an 80-column terminal.
 const COLUMNS: usize = 80;
-/// Rows for the projects, if the problems need the others.
+/// Rows reserved for the projects, even if the problems could fill the screen.
 const PROJECT_ROWS_MIN: usize = 6;
-/// Rows of one problem. The output of a check may fill a screen.
+/// Maximum rows per problem, as the output of a health check may fill a screen.
 const PROBLEM_ROWS_MAX: usize = 4;
 /// Width of the labels of the first rows.
 const LABEL_COLUMNS: usize = 8;
@@ -123,7 +123,7 @@ fn head(report: &Report<'_>, output: &Output) -> Vec<String> {
     Vec::from_iter(rows.map(|(label, text)| format!("{label:LABEL_COLUMNS$}  {text}")))
 }
 
-/// Returns a line for the services of a project that have the same hosts.
+/// Returns one line for each group of a project's services that run on the same hosts.
 fn projects(report: &Report<'_>) -> Vec<String> {
     let mut lines = Vec::new();
     for (project, services) in &report.projects {
@@ -174,7 +174,8 @@ fn rows(lines: &[String], width: usize) -> usize {
     lines.iter().map(of_line).sum()
 }
 
-/// Replaces the lines that exceed `room` rows with one about their number.
+/// Truncates `lines` to `room` rows, ending with a line that `rest` formats from the number
+/// omitted.
 fn shorten(lines: &mut Vec<String>, room: usize, width: usize, rest: impl Fn(usize) -> String) {
     if rows(lines, width) <= room {
         return;

@@ -1,4 +1,4 @@
-//! One line for each service and host, as a terminal shows a deploy. Pure.
+//! The live progress display of a deploy on a terminal: one line per service and host. No I/O.
 
 use std::time::{Duration, Instant};
 
@@ -11,9 +11,10 @@ const ROWS_MAX: usize = 2000;
 
 #[derive(Debug, Default)]
 pub(super) struct Board {
-    /// In the order of their first steps.
+    /// The rows, in the order of their first steps.
     rows: Vec<Row>,
-    /// By host: what it waits for outside of a step, until its next step.
+    /// Pairs of host and a line saying what it is waiting for between steps, kept until its next
+    /// step.
     waits: Vec<(String, String)>,
 }
 
@@ -21,15 +22,15 @@ pub(super) struct Board {
 struct Row {
     host: String,
     subject: String,
-    /// For the row of a build or a pull, which covers several services.
+    /// The action, if this row is a build or a pull, which covers several services.
     image_action: Option<&'static str>,
     text: String,
-    /// The number of its finished steps, and their time.
+    /// The number of the row's finished steps, and their total duration.
     steps: usize,
     time: Duration,
-    /// When the present step began.
+    /// When the running step began.
     running_since: Option<Instant>,
-    /// Its first failed step, which the steps of the rollback must not hide.
+    /// The row's first failed step, which the steps of the rollback must not hide.
     failure: Option<String>,
 }
 
@@ -80,7 +81,8 @@ impl Board {
         &mut self.rows[position]
     }
 
-    /// Returns at most `height` lines, each with its host. The oldest finished rows make room first.
+    /// Returns at most `height` lines, each with its host. The oldest finished rows are dropped
+    /// first.
     pub(super) fn lines(&self, now: Instant, height: usize) -> Vec<(&str, String)> {
         let mut surplus = (self.rows.len() + self.waits.len()).saturating_sub(height);
         let mut lines = Vec::new();
@@ -108,7 +110,8 @@ impl Board {
     }
 }
 
-/// All stand-ins of a host share a row, however many a step has.
+/// Returns the row label for a service. All stand-ins of a host share a row, however many a step
+/// has.
 fn subject_of_row(service: &str) -> String {
     match service.split_once(' ') {
         Some((_, noun)) if noun.starts_with(STAND_IN) => format!("{STAND_IN}s"),
@@ -134,7 +137,8 @@ impl Row {
     fn line(&self, now: Instant, outcome: Option<Outcome>) -> String {
         let (sign, text) = match (outcome, self.running_since, &self.failure) {
             (None, Some(_), _) => (Sign::Running, &*self.text),
-            // The last of several steps, such as the stop of the old container, is no summary of them.
+            // Show "done": the last of several steps, such as stopping the old container, does not
+            // summarise them.
             (Some(Outcome::Success), _, _) if self.steps > 1 => (Sign::Done, "done"),
             (_, _, Some(failure)) => (Sign::Failed, &**failure),
             (Some(Outcome::Failure), Some(_), None) => (Sign::Failed, &*self.text),

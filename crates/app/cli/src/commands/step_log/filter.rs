@@ -1,4 +1,5 @@
-//! Leaves out what a deploy has said before, and gathers the services that saw no requests. Pure.
+//! Drops a deploy's repeated warnings and notes, and collects the services that saw no requests. No
+//! I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -9,15 +10,16 @@ const REMEMBERED_MAX: usize = 10_000;
 
 #[derive(Debug, Default)]
 pub(super) struct Filter {
-    /// A warning counts for its host, where the user has to act, and a note for all hosts.
+    /// The lines already printed. A warning is tracked per host, where the user has to act; a note
+    /// once for all hosts.
     said: BTreeSet<(Option<String>, String)>,
-    /// By service.
+    /// The result of watching each service's traffic, by service.
     watches: BTreeMap<String, Watch>,
 }
 
 #[derive(Debug)]
 enum Watch {
-    /// It saw requests on at least one host.
+    /// The service saw requests on at least one host.
     Called,
     Idle {
         reason: String,
@@ -42,7 +44,8 @@ impl Filter {
         Some(idle.unwrap_or_else(|| line.to_owned()))
     }
 
-    /// For a watch without requests, returns its line without that fact.
+    /// Records the result of a traffic watch step. If it saw no requests, returns its line without
+    /// that remark, which `last_lines` reports later.
     fn note_watch(&mut self, host: &str, step: &StepLine<'_>) -> Option<String> {
         let reason = step
             .text
@@ -68,7 +71,7 @@ impl Filter {
         })
     }
 
-    /// The notes for the end of the deploy, each with its hosts.
+    /// Returns the notes for the end of the deploy, each with its hosts.
     pub(super) fn last_lines(&self) -> Vec<(String, String)> {
         let mut by_reason = BTreeMap::<&str, (BTreeSet<&str>, Vec<&str>)>::new();
         for (service, watch) in &self.watches {

@@ -1,5 +1,5 @@
-//! Shows the [lines of a deploy](compose::output), from this host or from several. A pipe gets a line for each step, and a terminal
-//! a `board`. The `filter` lets nothing be said twice.
+//! Shows the [lines of a deploy](compose::output), from this host or from several. A pipe gets a
+//! line for each step, and a terminal a live `board`. The `filter` drops repeated messages.
 //!
 //! Write errors are ignored. A deploy must not stop halfway because its reader has gone.
 
@@ -27,7 +27,7 @@ use crate::terminal::{
 
 const REDRAW_INTERVAL: Duration = Duration::from_millis(100);
 
-/// Each host's lines arrive in a thread of their own.
+/// The open log. It is global and locked, because each host's lines arrive on a separate thread.
 static LOG: Mutex<Option<StepLog>> = Mutex::new(None);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -49,11 +49,12 @@ impl Outcome {
 #[derive(Debug, Default)]
 struct StepLog {
     filter: Filter,
-    /// `None` for a pipe.
+    /// The live display; `None` for a pipe.
     board: Option<Board>,
 }
 
-/// While it exists, lines go through the log. Dropping it ends the log as that of a failure.
+/// Guard that routes lines through the log while it exists. Dropping it closes the log as a
+/// failure.
 #[derive(Debug)]
 pub(super) struct Open(());
 
@@ -94,7 +95,8 @@ impl Drop for Open {
     }
 }
 
-/// `host` is empty for a command that runs on its host.
+/// Prints a line of a deploy, through the log if one is open. `host` is empty for a deploy on the
+/// local host.
 pub(super) fn print(host: &str, line: &str) {
     let (mut log, line) = (lock(&LOG), printable_log(line));
     let line = match &mut *log {
@@ -107,7 +109,8 @@ pub(super) fn print(host: &str, line: &str) {
 }
 
 impl StepLog {
-    /// Returns the line that stays on the screen, if any.
+    /// Processes a line. Returns it if it should be printed permanently, not just shown on the
+    /// board.
     fn take(&mut self, host: &str, line: &str, now: Instant) -> Option<String> {
         let line = self.filter.pass(host, line)?;
         let Some(board) = self.board.as_mut().filter(|board| !board.is_full()) else {
@@ -138,13 +141,13 @@ impl StepLog {
     }
 }
 
-/// Returns whether the log is still open.
+/// Redraws the board. Returns whether the log is still open.
 fn redraw() -> bool {
     let log = lock(&LOG);
     let Some(board) = log.as_ref().and_then(|log| log.board.as_ref()) else {
         return false;
     };
-    // Until the first step, `ssh` may ask for a password.
+    // Draw nothing before the first step, as `ssh` may be asking for a password.
     if !board.is_empty() {
         let output = Output::stdout();
         let lines = aligned(board.lines(Instant::now(), live::lines_max()))

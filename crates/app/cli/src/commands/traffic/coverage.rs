@@ -1,4 +1,4 @@
-//! Sentences about the hosts and the time that a summary of traffic covers. Pure.
+//! Sentences about the hosts and the time that a summary of traffic covers. No I/O.
 
 use std::{collections::BTreeMap, time::Duration};
 
@@ -9,7 +9,7 @@ use api::{
 
 use crate::terminal::text::{printable, some_of};
 
-/// The figures that a command shows, beside rates and errors.
+/// The statistics that a command shows in addition to rates and errors.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Figures {
     Latency,
@@ -33,7 +33,7 @@ pub(crate) fn no_calls(summary: &TrafficSummary) -> String {
     }
 }
 
-/// Names the hosts whose figures are missing or incomplete, the greatest gaps first.
+/// Names the hosts whose statistics are missing or incomplete, the largest gaps first.
 pub(crate) fn gaps(summary: &TrafficSummary, figures: Figures) -> Vec<String> {
     let hosts = &summary.hosts;
     let mut lines = grouped(hosts, |host| {
@@ -54,7 +54,7 @@ pub(crate) fn gaps(summary: &TrafficSummary, figures: Figures) -> Vec<String> {
     lines
 }
 
-/// Whether the host has answered with the figures of all its data planes.
+/// Whether the host has responded with the statistics of all its data planes.
 pub(crate) fn is_complete(host: &TrafficHost) -> bool {
     host.missing.is_none() && host.trouble.is_none()
 }
@@ -74,7 +74,8 @@ fn grouped(hosts: &[TrafficHost], note: impl Fn(&TrafficHost) -> Option<String>)
 
 /// Names the hosts that cover only a part of the window, each with its own time, the shortest first.
 fn started_since(summary: &TrafficSummary) -> Option<String> {
-    // An agent keeps its figures in slices of time, so it misses the length of the window by a little.
+    // An agent stores its statistics in time buckets, so it always covers slightly less than the
+    // window.
     let window = summary.window_seconds as f64;
     let enough = window - (window / 10.0).max(5.0);
     let mut hosts = Vec::from_iter(&summary.hosts);

@@ -1,4 +1,4 @@
-//! The calls that fail in the cluster, and the words for them.
+//! Fetches and describes the failing traffic in the cluster.
 
 pub(super) mod coverage;
 
@@ -17,24 +17,25 @@ use crate::{
     },
 };
 
-/// Time for which a command waits whose subject is not traffic. The agent waits longer for a silent host, and lists of
-/// hosts and services are needed most when there is one.
+/// Timeout for traffic statistics in commands that are not about traffic. The agent waits longer
+/// for an unresponsive host, which is just when lists of hosts and services are needed most.
 const GLANCE: Duration = Duration::from_secs(1);
-/// Window in which failing calls are a present fault.
+/// The traffic window within which failing calls count as a current problem.
 pub(super) const RECENT: &str = "1m";
-/// Window in which an outage shows before it is 5 % of the minute's calls: clients that wait make few.
+/// A shorter window that reveals an outage before it reaches 5 % of the minute's calls, since
+/// blocked clients make few calls.
 const LATEST: &str = "10s";
 
-/// The calls of the last minute, of which commands show those that fail.
+/// The traffic of the last minute, from which commands report the failing calls.
 #[derive(Debug, Default)]
 pub(super) struct Failing {
     services: Vec<ServiceTraffic>,
-    /// Message about the calls that are unknown.
+    /// Message about missing traffic statistics, if any.
     gap: Option<String>,
 }
 
 impl Failing {
-    /// Asks the agent, but not for long.
+    /// Fetches the traffic with a short timeout.
     pub(super) async fn glance(agent: &Agent) -> Self {
         match timeout(GLANCE, agent.traffic(RECENT, None)).await {
             Ok(answer) => Self::of_answer(answer),
@@ -44,7 +45,8 @@ impl Failing {
         }
     }
 
-    /// Asks the agent for a verdict on the cluster, which a silent host must not hide.
+    /// Fetches the traffic of both windows without the short timeout, so that an unresponsive host
+    /// does not hide failures.
     pub(super) async fn examine(agent: &Agent) -> Self {
         let (minute, latest) =
             tokio::join!(agent.traffic(RECENT, None), agent.traffic(LATEST, None));
@@ -95,14 +97,14 @@ impl Failing {
         }
     }
 
-    /// Prints on standard error which calls are unknown, if any are.
+    /// Prints the message about missing traffic statistics on standard error, if there is one.
     pub(super) fn tell_gap(&self) {
         if let Some(gap) = &self.gap {
             tell(gap);
         }
     }
 
-    /// Returns the message about the calls that are unknown, if any are.
+    /// Returns the message about missing traffic statistics, if there is one.
     pub(super) fn gap(&self) -> Option<&str> {
         self.gap.as_deref()
     }
@@ -172,7 +174,7 @@ pub(super) fn failed_calls(service: &ServiceTraffic) -> String {
     text
 }
 
-/// Formats a share; an unknown one is empty.
+/// Formats a ratio as a percentage; `None` gives an empty string.
 pub(super) fn percent(share: Option<f64>) -> String {
     share.map_or_else(String::new, |share| format!("{} %", figure(share * 100.0)))
 }

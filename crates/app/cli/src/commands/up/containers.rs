@@ -1,4 +1,5 @@
-//! `sidecar ps`, `logs` and `exec`. They need no agent, and go on without a host that does not answer.
+//! `sidecar ps`, `logs` and `exec`. They need no agent, and continue without hosts that do not
+//! respond.
 
 use std::{
     io::{self, IsTerminal as _},
@@ -84,7 +85,8 @@ pub struct ExecOptions {
     args: Vec<String>,
 }
 
-/// Also returns the failure to end with, if a host is missing.
+/// Connects to the hosts and validates the service names. Also returns the error to exit with if a
+/// host is missing.
 fn open(
     checkout: &Checkout,
     target: &Target,
@@ -141,14 +143,16 @@ pub(in crate::commands) fn logs(options: &LogsOptions) -> Result<Exit, Error> {
         .map(|()| Exit::Ok)
 }
 
-/// The command has no other thread that would notice the end of its reader.
+/// Prints a log line, and exits if that fails: no other thread would notice that the reader has
+/// gone.
 fn print_log(host: &str, line: &str) {
     if let Err(error) = Output::stdout().write(&format!("{host}  {}\n", printable_log(line))) {
         std::process::exit(error.exit as i32);
     }
 }
 
-/// Input, output and exit code are those of the command. Unless a login banner has to be removed, this process becomes `ssh`.
+/// Runs a command in a container, passing on its input, output and exit code. Unless a login banner
+/// has to be removed, this process execs `ssh`.
 pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     let checkout = options.target.checkout()?;
     let (service, command) = options.args.split_at(1);
@@ -159,7 +163,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         .transpose()?;
     let (mut hosts, completeness) = open(&checkout, &options.target, service)?;
     hosts.close();
-    // A host that has returned may run an outdated copy, whatever this checkout's file says.
+    // By default, skip containers away from their home: a host that has come back may run an
+    // outdated copy, whatever this checkout's file says.
     let is_meant = |(host, container): &(&Host, &Container)| {
         container.service == service[0]
             && container.is_running
@@ -185,7 +190,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
         ))
     })?;
 
-    // Even with `--tty`: a terminal rewrites line endings, which corrupts a redirected backup.
+    // Allocate no TTY for redirected streams, even with `--tty`: it rewrites line endings, which
+    // corrupts a backup.
     let has_terminal = !options.no_tty && io::stdin().is_terminal() && io::stdout().is_terminal();
     let mut docker = vec![
         "exec".to_owned(),
@@ -224,7 +230,8 @@ pub(in crate::commands) fn exec(options: &ExecOptions) -> Result<Exit, Error> {
     Err(Error::msg(format!("cannot run ssh: {error}")))
 }
 
-/// On the host, Docker would take a missing value from the wrong shell.
+/// Returns the `--env` flag for a variable. A missing value is filled in here, as Docker on the
+/// host would take it from the wrong shell.
 fn env_flag(variable: &str) -> Option<String> {
     Some(match variable.contains('=') {
         true => format!("--env={variable}"),

@@ -9,7 +9,8 @@ use multi_host::plan::{
 };
 use problem::{Error, Exit, shell_word};
 
-/// Adds the next command to the failure of a new version. Other errors have their own advice.
+/// Adds the next command to run to the error of an unhealthy new version. Other errors have their
+/// own advice.
 pub(super) fn with_next_step(
     mut error: Error,
     hosts: &[Host],
@@ -29,7 +30,8 @@ pub(super) fn with_next_step(
     error
 }
 
-/// Skipping a new migration would run the new code on the old schema, so only a rollback is told about `--no-jobs`.
+/// Returns the advice after a failed deploy. `--no-jobs` is suggested only for a rollback: skipping
+/// a new migration would run the new code on the old schema.
 fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool) -> String {
     let note = downgrade_note(&rollback.stateful);
     let repair = match old_commit {
@@ -44,7 +46,7 @@ fn next_step(old_commit: Option<&str>, rollback: &Rollback, has_older_jobs: bool
         |old| format!("the previously deployed commit {old}"),
     );
     match old_commit {
-        // That command sets the old image, so it would not deploy a fix.
+        // The rollback command sets the old image, so it would not deploy a fix.
         _ if rollback.command.is_some() => format!(
             "{repair} and deploy again; or, to roll back{note}, check out {version}, and then run"
         ),

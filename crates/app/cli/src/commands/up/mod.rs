@@ -54,7 +54,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     signals::forward(interruption.clone());
     let mut outcome = up::run(&mut hosts, &schedule, options);
     if outcome.is_err() && interruption.is_requested() {
-        // The interruption has ended the sessions, and the summary needs new ones.
+        // The interruption has closed the SSH sessions, and the summary needs new ones.
         hosts.close();
         log.close(Outcome::Failure);
         hosts = args
@@ -68,7 +68,7 @@ pub(super) fn run(args: &Options, output: &mut Output) -> Result<Exit, Error> {
     }
     hosts.close();
     log.close(Outcome::of(&outcome));
-    // The exit code is that of the deploy, also if the reader of the output has gone.
+    // Ignore output errors, so that the exit code is the deploy's even if the reader has gone.
     if let Err(error) = outcome {
         let _ = output.table(&report::revisions(&hosts.facts, project));
         let rollback = schedule.versions.last_working.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! The flags, and the file that they select.
+//! The flags of `sidecar up` and related commands, and the `sidecar.yaml` that they select.
 
 use std::{env, path::PathBuf};
 
@@ -85,7 +85,7 @@ impl Target {
         })
     }
 
-    /// A file to start from, if there is only a Compose file.
+    /// Returns a template for `sidecar.yaml`, if the directory has only a Compose file.
     pub(super) fn template(&self) -> Option<String> {
         let directory = env::current_dir().ok().filter(|_| self.file().is_none())?;
         let References { name, services, .. } =
@@ -98,7 +98,8 @@ impl Target {
 }
 
 impl Options {
-    /// The command for another version of the same services. It repeats no flag that overrides a check.
+    /// Returns the command that deploys another version of the same services. It omits flags that
+    /// override a check.
     fn command(&self) -> String {
         let mut args = vec!["sidecar".to_owned(), "up".to_owned()];
         if let Some(file) = &self.target.config {

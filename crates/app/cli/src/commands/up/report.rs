@@ -1,4 +1,4 @@
-//! The output of the commands.
+//! The output of `sidecar up`, `down` and `ps`.
 
 use std::{collections::BTreeSet, time::Duration};
 
@@ -14,7 +14,7 @@ use crate::terminal::{finding, table::Table, text::printable_message};
 
 const COLUMNS: [&str; 6] = ["SERVICE", "HOST", "STATUS", "IMAGE", "PORTS", "REVISION"];
 
-/// Prints warnings first, and a problem of several hosts once.
+/// Prints problems, warnings first. A problem that several hosts share is printed once.
 pub(super) fn print_problems(problems: &[Problem]) {
     let mut merged = Vec::<Problem>::new();
     for problem in problems {
@@ -155,12 +155,13 @@ pub(super) fn services<'a>(hosts: &'a [Host], project: &'a str) -> BTreeSet<&'a 
         .collect()
 }
 
-/// What runs where, and what the file has but no container. Without `names`, it shows all services.
+/// Builds the table of what runs where, including services that `sidecar.yaml` places but that have
+/// no container. Empty `names` selects all services.
 pub(crate) fn containers(hosts: &[Host], project: &str, names: &[String]) -> Table {
     container_table(hosts, project, names, &COLUMNS[..COLUMNS.len() - 1])
 }
 
-/// The same with the revision of each container, after a failure.
+/// Builds the table shown after a failed deploy, with each container's revision.
 pub(super) fn revisions(hosts: &[Host], project: &str) -> Table {
     let mut table = container_table(hosts, project, &[], &COLUMNS);
     table.prefer(&["SERVICE", "HOST", "STATUS", "REVISION"]);
@@ -252,7 +253,7 @@ pub(super) fn summary(
     }
 }
 
-/// Completes the last line of a command.
+/// Appends a reminder about skipped hosts to a command's summary line.
 pub(super) fn with_skipped(mut text: String, skipped: &[String]) -> String {
     if !skipped.is_empty() {
         text += &format!(

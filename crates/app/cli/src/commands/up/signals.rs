@@ -1,4 +1,4 @@
-//! Ctrl-C during the steps of `sidecar up`. Before them, it ends the process as usual.
+//! Ctrl-C during the steps of `sidecar up`. Before they begin, it terminates the process as usual.
 
 use std::{process, thread};
 
@@ -7,10 +7,11 @@ use tokio::{runtime, signal::ctrl_c};
 
 use crate::terminal::output::tell;
 
-/// What a shell reports for a process that SIGINT has ended.
+/// The exit code that a shell reports for a process killed by SIGINT.
 const INTERRUPTED: i32 = 130;
 
-/// The run blocks its own thread, so another one waits for the signal. If that fails, the signal keeps its usual effect.
+/// Forwards Ctrl-C to `interruption` from a separate thread, since the deploy blocks its own. If
+/// that cannot be set up, the signal keeps its usual effect.
 pub(super) fn forward(interruption: Interruption) {
     let listen = async move {
         ctrl_c().await.ok()?;
@@ -18,7 +19,7 @@ pub(super) fn forward(interruption: Interruption) {
             "interrupted: {}; press Ctrl-C again to exit and let the hosts finish",
             interruption.effect()
         ));
-        // It waits for a write that a slow host may block.
+        // Use another thread: `request` waits for a write that a slow host may block.
         thread::spawn(move || interruption.request());
         ctrl_c().await.ok()
     };
