@@ -1,12 +1,13 @@
-//! The messages of a command on a host, which the client prints.
+//! Sends the warnings and output of a command on a host to the client, which prints them.
 
 use problem::{Error, Problem};
 
-/// Write errors are ignored, so that a deploy does not stop halfway when its reader is gone.
+/// Callbacks that print problems and lines. Write errors are ignored, so that a deploy does not
+/// stop halfway when the client disconnects.
 #[derive(Debug, Clone, Copy)]
 pub struct Console {
     pub problem: fn(Problem),
-    /// Also for the output of another program.
+    /// Prints one line, including the output of a child process.
     pub line: fn(&str),
 }
 
@@ -18,7 +19,7 @@ impl Console {
             .for_each(self.problem);
     }
 
-    /// For a step without which the result is still right.
+    /// Reports the failure of an optional step as a warning.
     pub fn warn_if_failed(self, outcome: Result<(), Error>) {
         self.warn(outcome.err().map(|error| *error.problem));
     }

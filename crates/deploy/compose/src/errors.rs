@@ -1,19 +1,20 @@
-//! The errors of Docker and Compose, in the words of this program.
+//! Converts Docker and Compose errors into sidecar's error messages.
 
 use docker::EngineError;
 use problem::{Error, Problem};
 
-/// What `docker` and Compose say, in lower case, to a user who may not open the engine's socket.
+/// The lower-cased error that `docker` and Compose print if the user has no access to the Docker
+/// socket.
 const SOCKET_DENIED: &str = "permission denied while trying to connect to the docker";
 const DAEMON_DOWN: &str = "Cannot connect to the Docker daemon";
-/// After these words, Compose quotes a line of an env file, which may have a secret.
+/// Compose error phrases that are followed by a quoted env file line, which may contain a secret.
 const QUOTATIONS: [&str; 3] = [
     " in variable name",
     "unterminated quoted value",
     "Invalid template",
 ];
 
-/// Says what a failed request to the engine was for.
+/// Adds context to a failed Docker request: `what` describes the failed operation.
 pub trait Context<T> {
     fn context(self, what: impl AsRef<str>) -> Result<T, Error>;
 }
@@ -24,7 +25,8 @@ impl<T> Context<T> for Result<T, EngineError> {
     }
 }
 
-/// Has the engine's whole message, whose end is often the reason, and not the path of the request.
+/// Formats a Docker error with the daemon's full message, which often ends with the reason, and
+/// without the request path.
 pub(crate) fn cause_of(error: &EngineError) -> String {
     let (message, status) = match error {
         EngineError::NotFound { message, .. } => (message, 404),
@@ -39,10 +41,10 @@ pub(crate) fn cause_of(error: &EngineError) -> String {
     )
 }
 
-/// Returns the failure of a call of `docker` or Compose, whose message is the `cause`.
+/// Builds the error for a failed `docker` or Compose command that printed `cause`.
 pub(crate) fn program_error(what: &str, cause: &str) -> Error {
     let problem = Problem::failed("compose", what);
-    // That message quotes the whole request, which would hide the remedy.
+    // Replace Docker's message: it quotes the whole request, which would bury the fix.
     if cause.to_lowercase().contains(SOCKET_DENIED) {
         let problem = problem.because("this user has no permission to use Docker's socket");
         return Error::from(problem.fix("run the command again with sudo"));

@@ -80,7 +80,7 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
     let project = plan.project;
     let service = &project.services[name];
     let has_files = async |path: &str| has_files_at(docker, plan, &container.records, path).await;
-    // Another volume is a matter for the other checks.
+    // A change of volume is covered by the other data checks.
     let keeps_data = |record: &&MountRecord| {
         project.scan.of(Some(&record.source)).files == Files::Data
             && project.next_source(name, record).as_ref() == Some(&record.source)
@@ -96,7 +96,8 @@ async fn check(docker: &DockerClient, plan: &Plan<'_>, name: &str) -> Option<Fai
         let mut records = container.records.iter().filter(keeps_data);
         let is_migrated = match records.find_map(|record| redirected(service, record, old, &new)) {
             None => continue,
-            // The user has filled the new directory, as `pg_upgrade` does. A parent of the old one proves nothing.
+            // Files in the new directory suggest a migration such as `pg_upgrade`, unless it is a
+            // parent of the old one.
             Some(NewTarget::Sibling(path)) => {
                 !Path::new(old).starts_with(&path) && has_files(&path.to_string_lossy()).await
             }

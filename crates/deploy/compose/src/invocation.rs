@@ -1,4 +1,4 @@
-//! The arguments of a command for one host, and their meaning beside those of the last run. Pure.
+//! The arguments of a command for one host, merged with those of the previous run. Does no I/O.
 
 use std::{cell::RefCell, collections::BTreeSet, path::PathBuf, rc::Rc};
 
@@ -22,23 +22,23 @@ pub struct Invocation {
     pub project_name: Option<String>,
     pub env_files: Vec<PathBuf>,
     pub options: DeployOptions,
-    /// What Compose has answered, also to the earlier stages.
+    /// Cached Compose output, shared with the earlier stages.
     pub answers: Rc<RefCell<Answers>>,
 }
 
 /// The services that are to run on this host.
 #[derive(Debug, Default)]
 pub enum Requested {
-    /// The same as in the last run.
+    /// The same services as in the previous run.
     #[default]
     Previous,
     Named(Vec<String>),
-    /// `sidecar up` has decided.
+    /// The services that `sidecar up` placed here in this stage.
     Stage(Stage),
 }
 
 impl Invocation {
-    /// The options of a call that has only `--project-name`.
+    /// An invocation with no arguments except `--project-name`.
     pub fn named(project: &str) -> Self {
         Self {
             project_name: Some(project.to_owned()),
@@ -46,12 +46,12 @@ impl Invocation {
         }
     }
 
-    /// Whether the call repeats the last placement.
+    /// Whether the command repeats the previous placement.
     pub fn is_repetition(&self) -> bool {
         matches!(self.services, Requested::Previous)
     }
 
-    /// Returns `None` unless `sidecar up` runs the command.
+    /// Returns the stage, if `sidecar up` is running the command.
     pub fn stage(&self) -> Option<&Stage> {
         match &self.services {
             Requested::Stage(stage) => Some(stage),
@@ -97,7 +97,8 @@ impl Invocation {
         Ok(kept)
     }
 
-    /// Returns the profiles that the user passes to Compose. A call without services repeats those of the last one.
+    /// Returns the Compose profiles to use. A run without services or profiles reuses the previous
+    /// ones.
     pub(super) fn profiles(&self, previous: Option<&Placement>) -> BTreeSet<String> {
         let is_repeated = self.is_repetition() && self.options.profiles.is_empty();
         match previous.filter(|_| is_repeated) {
@@ -106,7 +107,8 @@ impl Invocation {
         }
     }
 
-    /// Returns the services with the mode `http`. The flag adds to those of the last call, and an empty value clears these.
+    /// Returns the services with the proxy mode `http`. `--http` adds to those of the previous run,
+    /// and an empty value clears them.
     pub(super) fn http(
         &self,
         project: &Project,
@@ -137,7 +139,7 @@ impl Invocation {
     }
 }
 
-/// Returns the service that a word names, with or without its project.
+/// Resolves an argument to a service name. The `project/` prefix is optional.
 fn known(project: &Project, word: &str) -> Result<String, Error> {
     let name = word
         .strip_prefix(&format!("{}/", project.name))

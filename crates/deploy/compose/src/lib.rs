@@ -1,8 +1,10 @@
-//! One host of a Compose project: the override file with which Compose runs some services here, and stand-ins for the others.
+//! Runs one host's part of a Compose project. An override file makes Compose start some services
+//! here, and stand-ins for the others.
 //!
-//! `preparation` gathers the facts from Compose (`programs`) and Docker (`engine`); their types are in `project`. The decisions are
-//! pure: `plan` gives each service its role, `preflight` refuses what cannot work or would lose `data`, and `override_file` has the
-//! result. `deploy` applies that file without an outage.
+//! `preparation` collects facts from Compose (`programs`) and Docker (`engine`); their types are in
+//! `project`. The decisions do no I/O: `plan` gives each service its role, `preflight` rejects
+//! plans that cannot work or would lose `data`, and `override_file` renders the result. `deploy`
+//! applies that file without downtime.
 //!
 //! The crate `fleet` also uses `files`, `options`, `output` and `rules` on a laptop, so only these are built for macOS.
 

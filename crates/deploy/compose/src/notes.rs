@@ -1,4 +1,4 @@
-//! The notes and warnings that accompany a plan. They refuse nothing. Pure.
+//! The notes and warnings printed with a plan. They never block a deploy. Does no I/O.
 
 use std::{collections::BTreeSet, fmt};
 
@@ -44,7 +44,8 @@ impl fmt::Display for Note {
     }
 }
 
-/// Names the effects that a user would not expect. `compose` is the beginning of a command of Compose.
+/// Lists the effects of a plan that a user might not expect. `compose` is the Compose command
+/// prefix to use in hints.
 pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     let mut notes = vec![String::new()];
     for name in plan.local.iter().filter(|name| plan.is_active(name)) {
@@ -106,7 +107,8 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
             ));
         }
     }
-    // The warning about another project stands in its place, since this note invites a second database.
+    // Skip this note if there is a warning about another project, since it could lead the user to
+    // start a second database.
     if !awaited.is_empty() && unmanaged::other_projects(plan).is_empty() {
         let awaited = some_of(awaited);
         let unseen = if plan.cluster.is_guest {
@@ -123,7 +125,7 @@ pub fn all(plan: &Plan<'_>, compose: &str) -> Vec<String> {
     notes.chain(cautions(plan)).collect()
 }
 
-/// The notes that can begin to apply while the placement stays the same.
+/// Returns the notes that can arise even when the placement is unchanged.
 pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
     let modes = plan
         .local
@@ -143,12 +145,12 @@ pub fn cautions(plan: &Plan<'_>) -> Vec<String> {
 /// The notes that still hold when `sidecar up` has deployed to all hosts.
 #[derive(Debug, Default)]
 pub struct UpNotes {
-    /// The user may need to act on these.
+    /// Warnings that the user may need to act on.
     pub warnings: Vec<Problem>,
     pub routine: Vec<String>,
 }
 
-/// `is_deployed` selects the services that the user has named.
+/// Collects the notes for `sidecar up`. `is_deployed` selects the services that the user named.
 pub fn for_up(plan: &Plan<'_>, is_deployed: impl Fn(&str) -> bool) -> UpNotes {
     let (mut warnings, mut routine) = (Vec::new(), Vec::new());
     for name in &plan.local {
@@ -252,7 +254,7 @@ fn gets_ingress(plan: &Plan<'_>, name: &str) -> bool {
     plan.has_ingress(name) && !plan.has_ingress_container(name)
 }
 
-/// Each host has its own `--http`.
+/// Notes that a service's proxy mode differs between hosts, since each host has its own `--http`.
 fn note_on_mode(plan: &Plan<'_>, name: &str) -> Option<String> {
     let is_http = plan.placement.http.contains(name);
     let others = plan
@@ -363,7 +365,7 @@ fn notes_on_profiles(plan: &Plan<'_>) -> Vec<String> {
         ))
     };
     let mut notes = Vec::from_iter(plan.names().filter_map(|name| note(name)));
-    // Only its image may show that one is a server.
+    // A tool may really be a server, which only its image would show.
     if !plan.tools.is_empty() {
         notes.push(format!(
             "These services start only with `docker compose run`: {}. If one should keep running, \
@@ -411,7 +413,7 @@ fn notes_on_homes(plan: &Plan<'_>) -> Vec<Note> {
     }
     let mut services = plan.project.services.values();
     let has_data = services.any(|service| service.is_stateful());
-    // The report of a move names them, too.
+    // When a home moves, the report of the move already names the older agents.
     if let Some(older) = &cluster.older_agents
         && has_data
         && new_homes(plan).is_empty()
@@ -439,7 +441,7 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
             "{name} is a job, and may run on another host at the same time: {reason}."
         ));
     }
-    // A new one is among the cautions.
+    // The note on a new ingress comes from `cautions`.
     if !gets_ingress(plan, name) {
         notes.extend(note_on_ingress(plan, name));
     }
@@ -465,7 +467,8 @@ fn notes_on_local(plan: &Plan<'_>, name: &str, compose: &str) -> Vec<String> {
     notes
 }
 
-/// The promises that this run cannot keep.
+/// Warns about what this deploy cannot guarantee: orphans stay, and requests to plain Compose
+/// containers may fail.
 pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem> {
     let mut warnings = Vec::new();
     let orphans = Vec::from_iter(release.orphans().cloned());
@@ -495,7 +498,8 @@ pub fn deploy_warnings(release: &Release<'_>, changes: &Changes) -> Vec<Problem>
     warnings
 }
 
-/// Tells the price of the label, when it begins to apply. A guest pays none.
+/// Explains the drawbacks of `SidecarDirect` when the label first applies. There are none on a
+/// guest.
 fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
     (plan.is_direct(name) && !plan.was_direct(name) && !plan.cluster.is_guest).then(|| {
         format!(
@@ -506,7 +510,8 @@ fn note_on_direct(plan: &Plan<'_>, name: &str) -> Option<String> {
     })
 }
 
-/// Whether a service is proxied as HTTP, so that a header has the address that its ingress hides.
+/// Whether a service is proxied as HTTP, so that `X-Forwarded-For` carries the client address that
+/// the ingress hides.
 fn keeps_client_address(plan: &Plan<'_>, name: &str) -> bool {
     match plan.project.services[name].label("ProxyMode") {
         Some(mode) => ProxyMode::parse(mode) != Some(ProxyMode::Tcp),
@@ -514,7 +519,7 @@ fn keeps_client_address(plan: &Plan<'_>, name: &str) -> bool {
     }
 }
 
-/// Tells the effect of the label on a local service.
+/// Explains the effect of the label `SidecarIngress` on a local service.
 pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     if !plan.has_ingress(name) {
         return plan.asks_for_ingress(name).then(|| {
@@ -545,8 +550,9 @@ pub(crate) fn note_on_ingress(plan: &Plan<'_>, name: &str) -> Option<String> {
     ))
 }
 
-/// Warns of values that the container of a service has now, and that its successor would lack. Plain Compose may have taken them
-/// from a shell, so there every change counts. This also covers a service that moves to another host.
+/// Warns about variables or an image that the service's current container has and its successor
+/// would lose. Plain Compose may have taken them from a shell, so for its containers every change
+/// counts. Also covers a service that moves to another host.
 pub fn lost_values(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (service, container) = (&plan.project.services[name], plan.service_container(name)?);
     let mut lost = Vec::new();

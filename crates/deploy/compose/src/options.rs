@@ -4,7 +4,7 @@ use std::{collections::BTreeSet, num::NonZeroUsize, time::Duration};
 
 use serde::{Deserialize, Serialize};
 
-/// The flags with these names. `sidecar up` passes them to every host.
+/// The command-line flags of the same names. `sidecar up` passes them to every host.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct DeployOptions {
     pub dry_run: bool,
@@ -31,21 +31,24 @@ pub struct Stage {
     pub services: Vec<String>,
     /// The services whose data moves in this run.
     pub moving: Vec<String>,
-    /// Those of them that are yet to come to this host. It starts their stand-ins while they still run elsewhere.
+    /// The moving services that have yet to arrive on this host. Their stand-ins start while they
+    /// still run elsewhere.
     pub arriving: Vec<String>,
     #[serde(rename = "stage")]
     pub kind: StageKind,
     /// The services to which the stage applies. In the preflight checks, those that the user has named.
     pub subjects: Vec<String>,
-    /// The IDs of containers that restart with a dependency, or by `--recreate`. A single stage cannot see these reasons.
+    /// The IDs of containers that restart with a dependency or because of `--recreate`. A single
+    /// stage cannot determine these itself.
     pub restarted: Vec<String>,
-    /// The services of which the user has been told that they stop first.
+    /// The services that the user already knows will stop before their replacement starts.
     pub announced_stops: Vec<String>,
-    /// Whether the run skips no host of sidecar.yaml.
+    /// Whether the run includes every host in sidecar.yaml.
     pub covers_all_hosts: bool,
-    /// Whether the host words its fixes for `--move-data`. A laptop with version 0.7.0 rewords them itself.
+    /// Whether the host should mention `--move-data` in its suggested fixes. A laptop with version
+    /// 0.7.0 rewords them itself.
     pub has_move_flag: bool,
-    /// Set on the host: whether its agent has recorded the goal of the deploy.
+    /// Set on the host: whether its agent has recorded the deploy's desired state.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_tracked: bool,
     /// Set on the host: the IDs of the containers that the preflight checks found outdated. `None` after a failed stage, whose
@@ -56,13 +59,14 @@ pub struct Stage {
 
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum StageKind {
-    /// Starts containers without a wait for their health, which may depend on other hosts.
+    /// Starts containers without waiting for their health, which may depend on other hosts.
     Start,
     /// Waits for the health of started containers.
     Check,
     /// All steps, with a rollback on failure. Jobs run in this stage.
     #[default]
     Release,
-    /// Removes what has left the host, and replaces the containers whose links change with that.
+    /// Removes the services that left the host, and replaces the containers whose links change as a
+    /// result.
     Remove,
 }

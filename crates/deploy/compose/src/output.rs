@@ -1,4 +1,5 @@
-//! The lines of a running deploy. Hosts print them, scripts search them, and a laptop reads them back to draw its terminal. Pure.
+//! The format of a deploy's progress lines. Hosts print them, scripts search them, and a laptop
+//! parses them to draw its terminal UI.
 //!
 //! | line | meaning |
 //! |---|---|
@@ -19,11 +20,11 @@ pub const NOTE: &str = "· ";
 /// The actions that concern images rather than containers.
 pub const BUILD: &str = "build";
 pub const PULL: &str = "pull";
-/// The action that judges a new container by its calls.
+/// The action that checks a new container's error rate under traffic.
 pub const WATCH_CALLS: &str = "watch under calls";
-/// How the reason begins if that action has had nothing to judge.
+/// Prefix of the reason given when [`WATCH_CALLS`] saw no traffic.
 pub const NO_REQUESTS: &str = "no requests seen";
-/// Stand-ins are counted in the subject of a step, not named.
+/// The noun for stand-ins in a step's subject, where they are counted rather than named.
 pub const STAND_IN: &str = "stand-in";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -31,7 +32,7 @@ pub enum Sign {
     Running,
     Done,
     Failed,
-    /// The step has proved nothing.
+    /// The step neither passed nor failed.
     Inconclusive,
 }
 
@@ -55,7 +56,7 @@ pub struct StepLine<'a> {
     pub time: Duration,
     /// The services, separated by commas.
     pub subject: &'a str,
-    /// The action, and after a colon the reason for its wait or its doubt.
+    /// The action, optionally followed by a colon and why it is waiting or inconclusive.
     pub text: &'a str,
 }
 
@@ -94,7 +95,8 @@ pub struct StopFirst {
 }
 
 impl StopFirst {
-    /// Returns each reason with one sentence for all its services.
+    /// Groups the services by reason, and returns each reason with one sentence for all its
+    /// services.
     pub fn summaries<'a>(stops: impl IntoIterator<Item = &'a Self>) -> Vec<(&'a str, String)> {
         let mut by_reason = BTreeMap::<&str, BTreeSet<&str>>::new();
         for Self { service, reason } in stops {

@@ -21,7 +21,8 @@ use crate::{
 const PART: &str = "compose";
 const NO_SUBJECTS: [&str; 0] = [];
 
-/// `containers` lack those that go before any service starts.
+/// Runs all preflight checks. `containers` excludes those that are removed before any service
+/// starts.
 pub fn failed_checks<'a>(plan: &Plan<'a>, containers: &'a [LocalContainer]) -> Vec<FailedCheck> {
     let mut failed_checks = Vec::from_iter(unfit_agent(plan));
     failed_checks.extend(rootless_engine(plan));
@@ -82,7 +83,8 @@ fn unfit_agent(plan: &Plan<'_>) -> Option<FailedCheck> {
     })
 }
 
-/// Another project with the same name. A host that has joined the project is past this question, so that the file can change.
+/// Fails if another project in the cluster has the same name. Skipped once this host has joined the
+/// project, so that the Compose file can change.
 fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     let project = plan.project;
     if plan.previous.project == project.name {
@@ -134,7 +136,8 @@ fn name_conflict(plan: &Plan<'_>) -> Option<FailedCheck> {
     })
 }
 
-/// A project of a guest of which the cluster runs nothing. Most often its directory has another name than on the hosts.
+/// Fails on a guest if the cluster runs none of the project's services. Usually the directory name
+/// differs from that on the hosts.
 fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, mut names) = (plan.project, plan.names());
     if !plan.cluster.is_guest || names.any(|name| plan.runs_elsewhere(name)) {
@@ -167,7 +170,7 @@ fn unseen_project(plan: &Plan<'_>) -> Option<FailedCheck> {
     ))
 }
 
-/// Services that share something that cannot cross hosts, of which only some run here.
+/// Fails for services that share something that cannot span hosts, if only some of them run here.
 fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     let project = plan.project;
     let away = project
@@ -186,11 +189,11 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     }
     let check = |(thing, sides): (String, [BTreeSet<&str>; 2])| {
         let lists = sides.clone().map(|names| Vec::from_iter(names).join(" "));
-        // In this order, both hosts report the same text, which `sidecar up` prints once.
+        // Sort, so that both hosts report the same text and `sidecar up` prints it once.
         let mut names = sides.map(some_of);
         names.sort();
         let [one, other] = names;
-        // The other things are keys of the file, in backquotes.
+        // A `thing` in backquotes is a Compose key rather than a mount, so the hint does not apply.
         let other_way = if thing.starts_with('`') {
             String::new()
         } else {
@@ -208,7 +211,7 @@ fn separations(plan: &Plan<'_>) -> Vec<FailedCheck> {
     shared.into_iter().map(check).collect()
 }
 
-/// Fails if such a label has an invalid value, or cannot have its effect.
+/// Fails if `SidecarIngress` or `SidecarDirect` has an invalid value or cannot take effect.
 pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
     for name in &plan.local {
         for label in [INGRESS, DIRECT] {
@@ -226,7 +229,7 @@ pub(crate) fn check_labels(plan: &Plan<'_>) -> Result<(), Error> {
 }
 
 fn obstacle_to_label(plan: &Plan<'_>, name: &str, label: &str) -> Option<String> {
-    // An unset variable leaves it empty.
+    // An unset variable makes the label empty.
     let value = plan.project.services[name].label(label);
     let value = value.filter(|value| !value.is_empty())?;
     match parse_switch(value) {
@@ -238,7 +241,7 @@ fn obstacle_to_label(plan: &Plan<'_>, name: &str, label: &str) -> Option<String>
     }
 }
 
-/// Fails if the engine would reject a container for its links. `up` would find that out halfway.
+/// Fails if Podman would reject a container's links, which `up` would only discover halfway.
 pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     let mut local = plan.local.iter().filter(|_| plan.cluster.engine.is_podman);
     let Some(name) = local.find(|name| !links(plan, name).is_empty()) else {
@@ -254,7 +257,8 @@ pub(crate) fn check_links(plan: &Plan<'_>) -> Result<(), Error> {
     Err(problem.into())
 }
 
-/// Only a container shows whether the agent can enter the networks of a rootless engine. So the user may override this.
+/// Fails on rootless Docker. Only a running container shows whether the agent can enter its
+/// networks, so the user may override this check.
 pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
     let (project, cluster) = (plan.project, plan.cluster);
     let is_reached = cluster.instances.iter().any(|instance| {
@@ -265,7 +269,8 @@ pub(crate) fn rootless_engine(plan: &Plan<'_>) -> Option<FailedCheck> {
     if !cluster.engine.is_rootless || cluster.is_guest || is_reached {
         return None;
     }
-    // A service that only calls others works. But the file may not show a port, so that takes a container without any.
+    // A service that only makes outgoing calls works. The Compose file may omit ports, so only an
+    // existing container without any proves that.
     let may_be_called = |name: &str| {
         !project.ports(name).is_empty()
             || plan

@@ -1,4 +1,4 @@
-//! The steps from the user's files to the override file, in their order.
+//! The pipeline from the user's Compose files to the override file.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -35,11 +35,13 @@ use crate::{
     rules::{Code, FailedCheck},
 };
 
-/// The cluster, as this host's agent knows it. Services have their names in the cluster.
+/// Requests to this host's agent about the cluster. Services are identified by their cluster-wide
+/// names.
 #[allow(async_fn_in_trait, reason = "a command runs in one task")]
 pub trait Cluster {
     async fn engine(&self) -> Result<EngineIdentity, Error>;
-    /// With `probes_homes`, the agent also checks which homes still answer.
+    /// Fetches the cluster's state. With `probes_homes`, the agent also checks which homes still
+    /// respond.
     async fn facts(&self, probes_homes: bool) -> Result<(ClusterFacts, StandInDirectory), Error>;
     async fn inventories(&self, project: &str) -> Result<Inventories, Error>;
     async fn choose_home(
@@ -51,7 +53,7 @@ pub trait Cluster {
     ) -> Result<HomeChange, Error>;
 }
 
-/// The user's project, and the place of its override file.
+/// The user's project, and the location of its override file.
 #[derive(Debug)]
 pub struct Source {
     pub docker: DockerClient,
@@ -59,24 +61,24 @@ pub struct Source {
     pub files: Files,
     pub project: Project,
     pub target: OverrideFile,
-    /// The directory, if `sidecar up` has sent the project.
+    /// The project directory, if `sidecar up` uploaded the project.
     pub sent: Option<Directory>,
 }
 
-/// What speaks against a plan.
+/// The failed checks and warnings for a plan.
 #[derive(Debug)]
 pub struct Review {
     pub failed_checks: Vec<FailedCheck>,
     pub warnings: Vec<Problem>,
 }
 
-/// All that a plan is made of.
+/// All inputs of a plan, from Compose, Docker and the agent.
 #[derive(Debug)]
 pub struct Facts {
     pub source: Source,
     pub console: Console,
     pub cluster: ClusterFacts,
-    /// The engine's path of the directory for stand-ins.
+    /// The path of the stand-in directory, as the Docker daemon sees it.
     directory: String,
     containers: Vec<LocalContainer>,
     store: Store,
@@ -89,7 +91,8 @@ pub struct Facts {
 
 impl Source {
     pub async fn find(invocation: &Invocation) -> Result<Self, Error> {
-        // In the directory of `sidecar up`, a command without these flags has those of sidecar.yaml.
+        // In a directory uploaded by `sidecar up`, omitted flags default to the values from
+        // sidecar.yaml.
         let here = Directory::around(Path::new("."))?;
         if let Some(here) = &here {
             invocation
@@ -114,7 +117,8 @@ impl Source {
         };
         let name = flagged_name.or_else(|| Some(&*of_up.project).filter(|name| !name.is_empty()));
         let mut environment = of_up.environment.clone();
-        // The shell of a user on the host takes precedence, unlike the login of `sidecar up`.
+        // For a user on the host, shell variables override the stored ones. The SSH session of
+        // `sidecar up` does not.
         if invocation.stage().is_none() {
             environment.0.retain(|name, _| env::var_os(name).is_none());
         }
@@ -167,7 +171,7 @@ impl Source {
         })
     }
 
-    /// The engine, and Compose with this override file.
+    /// Returns a [`DockerEngine`] whose Compose commands use this override file.
     pub fn engine(&self, file: &Path) -> DockerEngine {
         DockerEngine {
             project: self.project.name.clone(),
@@ -179,7 +183,7 @@ impl Source {
         }
     }
 
-    /// The beginning of a command of Compose that reads the override file.
+    /// The Compose command prefix that reads the override file, for hints to the user.
     pub fn command_line(&self) -> String {
         let flagged = if self.files.needs_flag(&self.target) {
             self.files.with(&self.target.path)
@@ -191,7 +195,7 @@ impl Source {
 }
 
 impl Facts {
-    /// Asks the engine and the agent.
+    /// Queries Docker and the agent.
     pub async fn gather(
         mut source: Source,
         invocation: &Invocation,
@@ -207,7 +211,8 @@ impl Facts {
             ..
         } = &mut source;
         require_own_engine(docker, agent).await?;
-        // A mistake in the arguments and a missing agent have exit codes of their own, also without an engine.
+        // Defer Docker errors: invalid arguments and a missing agent have their own exit codes,
+        // even when Docker is down.
         let ask_engine = async {
             let containers = engine::containers(docker, &project.name).await?;
             Ok((containers, Store::open(docker, &project.name).await?))
@@ -228,7 +233,7 @@ impl Facts {
         // The meaning of `--force` depends on whether the home still works.
         let (mut cluster, directory) = agent.facts(invocation.options.force).await?;
         let (containers, store) = engine?;
-        // A filter in front of the socket may refuse this request.
+        // A Docker socket proxy may reject this request.
         cluster.engine = docker.info().await.unwrap_or_default().kind();
         let has_instance = |name: &str| {
             let mut instances = cluster.instances_of(project.qualified(name));
@@ -266,7 +271,8 @@ impl Facts {
         })
     }
 
-    /// A guest has no instances, so it needs nothing of the agent.
+    /// Fails if the agent does not support deploys. A guest has no instances, so it needs no such
+    /// support.
     pub fn require_locks(&self) -> Result<(), Error> {
         if self.cluster.has_locks || self.cluster.is_guest {
             return Ok(());
@@ -302,7 +308,7 @@ impl Facts {
         Ok(plan)
     }
 
-    /// Gives each service its role, and prints nothing.
+    /// Builds the plan and runs the preflight checks, without printing anything.
     pub fn review(&self, invocation: &Invocation) -> Result<(Plan<'_>, Review), Error> {
         let source = &self.source;
         let (files, project, target) = (&source.files, &source.project, &source.target);
@@ -374,7 +380,7 @@ impl Facts {
         self.checked_draft(&text).await
     }
 
-    /// Writes the text under a temporary name, and has Compose read the project with it.
+    /// Writes the override file under a temporary name, and validates it with Compose.
     async fn checked_draft(&self, text: &str) -> Result<(Draft, Project), Error> {
         let (source, files) = (&self.source, &self.source.files);
         let draft = source.target.draft(text, files)?;
@@ -386,7 +392,7 @@ impl Facts {
     /// override file.
     pub fn is_committed(&self, mut plan: Plan<'_>, installed: &str) -> bool {
         record_mounts(&mut plan);
-        // These follow from the place of the files, which is a scratch directory here.
+        // These fields depend on the files' location, which is a scratch directory here.
         let (next, previous) = (&mut plan.placement, &plan.previous);
         next.directory.clone_from(&previous.directory);
         next.files.clone_from(&previous.files);
@@ -404,14 +410,16 @@ impl Facts {
             && !has_copies
     }
 
-    /// Records the plan in the cluster, the file and the engine. Returns the homes that have moved to this host.
+    /// Records the plan in the cluster, the override file and Docker. Returns the homes that moved
+    /// to this host.
     pub async fn commit(
         &self,
         plan: &Plan<'_>,
         draft: Draft,
         agent: &impl Cluster,
     ) -> Result<Vec<HomeChange>, Error> {
-        // Before the file: with the service in it, a repetition would no longer move the home.
+        // Move the homes before writing the file: once the service is in it, a retry would no
+        // longer move its home.
         let mut moved = Vec::new();
         for (name, reason) in new_homes(plan) {
             let (service, host) = (plan.project.qualified(name), &self.cluster.hostname);
@@ -438,7 +446,8 @@ impl Facts {
     }
 }
 
-/// The stamps of the Compose files and env files of a release, including those that only the host has.
+/// Returns the fingerprints of a release's Compose files and env files, including those that only
+/// the host has.
 fn stamps_of_settings(manifest: &Manifest) -> Vec<String> {
     let sent = manifest
         .entries
@@ -450,7 +459,8 @@ fn stamps_of_settings(manifest: &Manifest) -> Vec<String> {
         .collect()
 }
 
-/// Fails if `docker` and the agent mean different engines. An agent that does not say is no failure here.
+/// Fails if `docker` and the agent use different Docker daemons. Passes if the agent does not
+/// report its daemon.
 pub async fn require_own_engine(docker: &DockerClient, agent: &impl Cluster) -> Result<(), Error> {
     if let Ok(EngineIdentity { identity }) = agent.engine().await {
         engine::require_engine(docker, &identity).await?;
@@ -467,10 +477,11 @@ fn enforce(
 ) -> Result<(), Error> {
     let is_new = |check: &&FailedCheck| !plan.previous.has_overridden(&check.id);
     let new = Vec::from_iter(failed_checks.iter().filter(is_new));
-    // Such a check can fail here for the first time, if the cluster has changed since the preflight checks of `sidecar up`.
+    // A data check can first fail here if the cluster has changed since the preflight checks of
+    // `sidecar up`.
     let would_leave_data = !new.iter().all(|check| check.may_override(options));
     let is_forced = options.force && !would_leave_data;
-    // `sidecar up` has printed those that it overrides.
+    // `sidecar up` has already printed the checks that it overrides.
     for &check in new.iter().filter(|_| !is_forced || plan.stage.is_none()) {
         (console.problem)(check.clone().into_problem(options));
     }
@@ -491,7 +502,8 @@ fn enforce(
     Ok(())
 }
 
-/// The services of which a move has left an unfinished copy on this host. Once a service has run on it, a copy is data.
+/// The services for which a move left an unfinished copy on this host. Once a service has run on a
+/// copy, the copy counts as real data.
 fn unfinished_copies<'a>(plan: &Plan<'_>, sent: Option<&'a Directory>) -> Vec<&'a str> {
     let has_run = |name: &str| {
         plan.previous.services.contains(name)

@@ -1,4 +1,4 @@
-//! The decisions of the command. The black-box tests run it with Compose.
+//! Unit tests of the deploy decisions. The black-box tests cover them with a real Compose.
 
 mod data;
 mod data_model;
@@ -25,7 +25,7 @@ use crate::{
     rules::{Advice, CheckId, Code},
 };
 
-/// Services are in the default network unless they name others.
+/// Builds a project. Services are in the default network unless they name others.
 fn project(mut services: Value) -> Project {
     for service in services.as_object_mut().unwrap().values_mut() {
         if service["networks"].is_null() {
@@ -38,7 +38,7 @@ fn project(mut services: Value) -> Project {
         .unwrap()
 }
 
-/// Gives this host a volume as a copy leaves it.
+/// Gives this host a volume that looks like a fresh copy of data.
 fn fill(project: &mut Project, volume: &str) {
     let contents = Contents {
         files: Files::Data,
@@ -472,7 +472,7 @@ fn stand_ins_take_no_fixed_address() {
     assert!(addresses::Addresses::of(&plan).check().is_err());
 }
 
-/// One objection of each code that version 0.4.0 has, with the sentence that it stores.
+/// One failed check for each code that version 0.4.0 has, with the sentence that it stores.
 fn released_objections() -> impl Iterator<Item = (CheckId, &'static str)> {
     let rows = json!([{ "type": "volume", "source": "rows" }]);
     let project = project(
@@ -552,7 +552,8 @@ fn objection_stays_overruled_in_other_words_but_not_with_other_subjects() {
     assert!(!placement.has_overridden(&on("elsewhere")));
 }
 
-/// Compose recreates a container whose settings change, so the same call has to give the same settings after an upgrade.
+/// Compose recreates a container whose settings change, so the same command must produce the same
+/// settings after an upgrade.
 #[test]
 fn override_files_of_released_versions_are_read_and_written() {
     let projects = BTreeMap::from_iter(sys::released::files("compose.json"));

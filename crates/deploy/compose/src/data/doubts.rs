@@ -1,4 +1,5 @@
-//! Warnings for the steps that the rule cannot judge. For example, no engine remembers after `down` when a service last ran.
+//! Warnings for cases where the data rule lacks the evidence to decide. For example, after `down`,
+//! Docker no longer knows when a service last ran.
 
 use problem::Problem;
 use routes::DATA_PART;
@@ -40,7 +41,8 @@ pub fn doubts(plan: &Plan<'_>) -> Vec<FailedCheck> {
     doubts.collect()
 }
 
-/// `docker volume prune` deletes such a volume once its container is gone.
+/// Warns if an anonymous volume of the service is gone. `docker volume prune` deletes such volumes
+/// once their container is removed.
 fn deleted_anonymous_volume(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let mut records = plan.removed_container(name)?.records.iter();
     let record = records.find(|record| {
@@ -76,7 +78,8 @@ fn logs_left_behind(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     Some(problem.fix("to keep all logs together, mount the same directory in every deploy"))
 }
 
-/// Replicas may share uploads, but not the files of a database. Nothing shows which it is.
+/// Warns when a service with data scales beyond one replica. Replicas may share uploads but not
+/// database files, and sidecar cannot tell the two apart.
 fn second_replica(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let service = &plan.project.services[name];
     let is_single = plan.containers_of(name).count() == 1;
@@ -103,7 +106,7 @@ fn unseen_data(plan: &Plan<'_>, name: &str) -> Option<Problem> {
             && scan.similar_containers.contains(container)
             && mount.is_named_like(&record.source)
     });
-    // In `sidecar up`, each host looks into its own directories.
+    // During `sidecar up`, every host scans its own directories.
     let has_unchecked_host = match &plan.stage {
         Some(stage) => !stage.covers_all_hosts,
         None => plan.cluster.other_inventories().next().is_some(),
@@ -180,7 +183,8 @@ fn unexplained_files(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     )))
 }
 
-/// Only the user knows whether a program follows its volume to another path, or writes to an empty one when it stops.
+/// Warns when a volume moves to another path, or an empty anonymous volume is replaced. Only the
+/// user knows whether the application uses the new path, or writes to the volume on exit.
 fn changed_mount(plan: &Plan<'_>, name: &str) -> Option<Problem> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let is_running = plan

@@ -1,7 +1,8 @@
-//! The comparison of where the data of a service is with where it will be.
+//! Finds risks of data loss by comparing where a service's data is now with where the plan puts it.
 //!
-//! Callers can pass in three directions: from another host to this one, between two mount sources of this host, and away from it. In the
-//! first two, [`gap`] judges the destination. In the third, the other host has done so, and its home records the verdict.
+//! Traffic can move in three directions: from another host to this one, between two mount sources
+//! on this host, and away from this host. In the first two cases, [`gap`] checks the destination.
+//! In the third, the other host has already checked it, and the service's home records the result.
 
 use std::{
     path::{Path, PathBuf},
@@ -25,46 +26,50 @@ use crate::{
     rules::Data,
 };
 
-/// Engines give the time of a volume in whole seconds, and the clocks of two hosts differ a little.
+/// Slack for comparing timestamps: Docker reports volume times in whole seconds, and host clocks
+/// differ slightly.
 const CLOCK_TOLERANCE: Duration = Duration::from_secs(2);
 
-/// The reason why a mount source does not count as having the data of an original.
+/// Why a mount source does not count as an up-to-date copy of the original data.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Gap {
     Empty,
-    /// The original still takes writes.
+    /// The original container is still running and may write more data.
     Running,
     /// A container has run on the mount source, so its files may be other data.
     Used,
-    /// The original has run after the mount source was filled.
+    /// The original container ran after the data was copied.
     Older,
 }
 
-/// A breach of the rule.
+/// A violation of the data rule: a way in which the plan could lose or split a service's data.
 #[derive(Debug)]
 pub(crate) enum Hazard<'a> {
-    /// The service comes to this host without its data. `mount` lacks it; `None` stands for a volume of the image.
+    /// The service moves to this host without its data. `mount` is the mount that lacks the data,
+    /// or `None` for a volume that the image declares.
     Arrival {
         from: RemoteData,
         mount: Option<&'a Mount>,
         gap: Gap,
     },
-    /// It gets another mount source on this host.
+    /// The service switches to another mount source on this host.
     Relocation {
         from: MountRecord,
         to: Option<MountSource>,
         gap: Gap,
     },
-    /// It keeps its mounts, but a variable or link with this title no longer leads to the data at `path`.
+    /// The mounts are unchanged, but the variable or symlink named by `title` no longer points to
+    /// the data at `path`.
     Redirection { title: String, path: String },
-    /// It leaves this host, which has data in the mount source with this title.
+    /// The service leaves this host, although it has data in the named mount source.
     Departure(String),
-    /// It begins to write to the mount source of a container that keeps running.
+    /// The service would write to a mount source that another running container still uses.
     SecondWriter {
         container: &'a str,
         record: &'a MountRecord,
     },
-    /// This host is its home, but has neither its data nor its placement, as after a new installation.
+    /// This host is the service's home, but has neither its data nor its placement, as after a
+    /// reinstall.
     LostHome(&'a Mount),
 }
 
@@ -75,7 +80,8 @@ struct Original {
     last_run: Option<Timestamp>,
 }
 
-/// A mount source has the data if it was filled for that purpose after the last run of the original.
+/// Checks whether `copy` is up to date: it must be non-empty, unused, and made after the original
+/// container last ran.
 fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
     let is_older = copy
         .made
@@ -92,13 +98,13 @@ fn gap(original: Original, copy: Contents, was_used: bool) -> Option<Gap> {
     }
 }
 
-/// Whether this host has the data that the callers of a service use.
+/// Reports whether this host has the data that a service's clients use.
 pub fn data_state(plan: &Plan<'_>, name: &str) -> Data {
     let (service, container) = (&plan.project.services[name], plan.service_container(name));
     if plan.unfinished_copies.contains(&name) && service.is_stateful() {
         Data::Declared
     } else if !may_have_data(plan, name) || service.is_hidden() {
-        // The callers of a hidden service are those of its own host.
+        // A hidden service only has clients on its own host.
         Data::None
     } else if has_handed_over(plan, name, container) {
         Data::HandedOver
@@ -127,7 +133,7 @@ pub(crate) fn find<'a>(
     if !plan.local.contains(name) {
         hazards.extend(departure(plan, name, container).map(Hazard::Departure));
     } else if !plan.cluster.is_guest {
-        // The cluster's callers never reach the services of a guest.
+        // Clients in the cluster never reach a guest's services.
         match remote_data(plan, name) {
             Some(from) => hazards.extend(arrival(plan, name, from)),
             None => {
@@ -165,12 +171,13 @@ fn arrival<'a>(plan: &Plan<'a>, name: &str, from: RemoteData) -> Option<Hazard<'
                 .is_some_and(|source| was_used(plan, source));
         gap(original, project.contents(mount), was_used)
     };
-    // The best evidence of a copy among the mounts.
+    // Take the strongest evidence, over all mounts, that data was copied here.
     let copies = service
         .data_mounts()
         .filter(|mount| gap_of(mount).is_none());
     let copied = copies.map(|mount| project.contents(mount).files).max();
-    // No command can look into the mounts of the original. So beside a copy, the others may be settings, or empty there too.
+    // The original host's mounts cannot be inspected. So if one mount holds a copy, assume that the
+    // others hold configuration or were empty there too.
     let is_excused = |mount: &Mount| match project.contents(mount).files {
         _ if mount.role == Role::Logs => copied.is_some(),
         Files::Missing => mount.is_anonymous() && copied == Some(Files::Data),
@@ -218,7 +225,7 @@ fn relocation<'a>(plan: &Plan<'a>, name: &str, from: MountRecord) -> Option<Haza
         _ if scan.log_directories.contains(&from.source) => false,
         Files::Missing => false,
         Files::None => is_running && plan.project.services[name].saves_on_exit(name),
-        // Each release may bring its own settings, or do without them.
+        // Files that were never modified are configuration, which each release may replace or drop.
         Files::Unwritten => to.is_some() && !copy.is_filled(),
         Files::Data => true,
     };
@@ -264,14 +271,15 @@ fn redirection<'a>(plan: &Plan<'a>, container: &LocalContainer) -> Option<Hazard
     None
 }
 
-/// Where a variable such as `PGDATA` points, once it no longer leads to the data.
+/// Where a variable such as `PGDATA` points after it stops pointing to the existing data.
 pub(crate) enum NewTarget {
-    /// Another directory of the same mount, by its path in the present container.
+    /// Another directory in the same mount, given as its path in the current container.
     Sibling(PathBuf),
     OutsideOfMount,
 }
 
-/// Compares the `old` value of a variable with the `new` one. The mount may have got another path too.
+/// Returns where a path variable points if its `new` value leads to other files than the `old` one.
+/// Allows for a changed mount target.
 pub(crate) fn redirected(
     service: &ComposeService,
     record: &MountRecord,
@@ -289,13 +297,15 @@ pub(crate) fn redirected(
     }
 }
 
-/// The mount whose source is behind a symbolic link, such as `current`, that has changed from an unknown target.
+/// Finds a mount whose source goes through a symlink, such as `current`, that has changed and whose
+/// previous target is unknown.
 pub(super) fn relinked_mount<'a>(
     plan: &Plan<'a>,
     container: &LocalContainer,
     record: &MountRecord,
 ) -> Option<&'a Mount> {
-    // The engine has created the directory of a running container, so it is only missing if a link has changed.
+    // Docker creates the bind source of a running container, so it can only be missing if a symlink
+    // has changed.
     let is_missing = plan.project.scan.of(Some(&record.source)).files == Files::Missing;
     let mut mounts = plan.project.services[&container.service].data_mounts();
     mounts
@@ -303,10 +313,11 @@ pub(super) fn relinked_mount<'a>(
         .filter(|_| is_missing && container.is_running && plan.previous.records.is_empty())
 }
 
-/// Returns the title of the mount source whose data the callers would no longer see.
+/// Returns the display name of the mount source whose data clients would lose if the service left
+/// this host.
 fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> Option<String> {
     let (project, service) = (plan.project, &plan.project.services[name]);
-    // Compose loses track of such a volume, wherever the callers go.
+    // Compose loses track of an anonymous volume, no matter where the service moves.
     if let Some(id) = container.and_then(|container| container.anonymous_volume.as_ref()) {
         return Some(format!(
             "the anonymous volume {id}, which Compose will not use again"
@@ -334,7 +345,7 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
     {
         return Some(mount.title_with_path());
     }
-    // The file names another mount source by now, or has renamed the service.
+    // The Compose file may have switched to another mount source, or renamed the service.
     let is_left = |record: &MountRecord| {
         let is_called = if record.service == name {
             was_chosen
@@ -353,7 +364,9 @@ fn departure(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) ->
     }
 }
 
-/// Services of one file may share a mount source on purpose. An orphan, or the same service of another project, does not know of this one.
+/// Finds a running orphan, or the same service in another project, that uses a mount source which
+/// is new to this service. Services in one Compose file may share a mount on purpose, so they are
+/// ignored.
 fn second_writer<'a>(
     plan: &Plan<'a>,
     name: &str,
@@ -388,7 +401,8 @@ fn second_writer<'a>(
     Some(Hazard::SecondWriter { container, record })
 }
 
-/// After `down -v`, the placement still has the service, and the user knows that it starts empty.
+/// Returns the empty mount if this host is the service's home but unexpectedly has no data. After
+/// `down -v` the service is still in the placement, so an empty start is expected.
 fn lost_home<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
     let has_callers = plan.names().any(|other| plan.runs_elsewhere(other));
     let is_unexpected =

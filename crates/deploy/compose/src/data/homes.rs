@@ -1,21 +1,23 @@
-//! The effect of a plan on the homes of data. Pure.
+//! Decides how a plan changes the homes of stateful services. Does no I/O.
 //!
-//! The agents record a first start. The command moves a home only for a service that the user adds to this host. A repeated
-//! placement never does, not even with `--force`: the deploy script of a returning host must not take the callers back.
+//! The agents record the home when a service first starts. A command moves a home only when the
+//! user adds the service to this host. Repeating a placement never does, even with `--force`: the
+//! deploy script of a host that comes back must not take the traffic back.
 
 use catalog::HomeReason;
 
 use super::{local::has_files, remote::remote_data};
 use crate::{plan::Plan, project::LocalContainer, rules::Code};
 
-/// Whether this host was the home of a service before another one.
+/// Whether this host is a former home of the service.
 pub(crate) fn was_home(plan: &Plan<'_>, name: &str) -> bool {
     plan.home(name)
         .is_some_and(|home| home.former_hosts.contains(&plan.cluster.hostname))
 }
 
-/// Whether the callers on this host use the data of another one by now, or a user has decided that they shall. A home from a
-/// first start is no such decision: the cluster did not know the data of plain Compose then.
+/// Whether clients on this host already use another host's data, or a user has decided that they
+/// should. A home recorded at first start does not count as a decision: the cluster did not yet
+/// know about data from plain Compose.
 pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalContainer>) -> bool {
     let Some(home) = plan
         .home_elsewhere(name)
@@ -31,14 +33,14 @@ pub fn has_handed_over(plan: &Plan<'_>, name: &str, container: Option<&LocalCont
     }
 }
 
-/// Whether this host was chosen for a service whose home is elsewhere by now.
+/// Whether the previous placement has the service on this host, although its home has since moved.
 pub fn has_outdated_copy(plan: &Plan<'_>, name: &str) -> bool {
     plan.previous.services.contains(name)
         && !plan.previous.copies.contains(name)
         && plan.home_elsewhere(name).is_some()
 }
 
-/// Whether another host runs a copy that has callers, or is about to get them.
+/// Whether another host runs an instance of the service that gets traffic or soon will.
 pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
     let silent = plan
         .cluster
@@ -50,8 +52,9 @@ pub(crate) fn has_working_copy(plan: &Plan<'_>, name: &str) -> bool {
         .any(|copy| !copy.is_gone() && !copy.is_unhealthy() && !silent.contains(&copy.hostname))
 }
 
-/// Notes the services that the user has forced beside a working copy. Their callers are balanced over both. Such a copy
-/// stops being one when its host becomes the home, or a later move would leave it its callers.
+/// Records the services that the user forced to run alongside a working instance on another host.
+/// Traffic is balanced over both. A service stops being a forced copy when this host becomes its
+/// home; otherwise it would keep its traffic after a later move.
 pub fn accept_copies(plan: &mut Plan<'_>) {
     let is_copy = |name: &&str| match plan.home(name) {
         Some(home) if home.host == plan.cluster.hostname => false,
@@ -74,7 +77,7 @@ pub fn new_homes<'a>(plan: &Plan<'a>) -> Vec<(&'a str, HomeReason)> {
 
 fn reason_to_move(plan: &Plan<'_>, name: &str) -> Option<HomeReason> {
     let service = &plan.project.services[name];
-    // An agent of an earlier version records no home.
+    // Older agents do not record homes.
     plan.cluster.homes.as_ref()?;
     if !plan.is_announced(name) || service.data_label() == Some(false) {
         return None;

@@ -1,4 +1,4 @@
-//! Where services have their data on this host: by their containers, and by the last placement.
+//! Locates each service's data on this host, from its containers and the previous placement.
 
 use crate::{
     plan::Plan,
@@ -11,7 +11,8 @@ use crate::{
 const FORMER_MAX: usize = 32;
 
 impl Project {
-    /// The mount source that the next container of a service has at the path of a mount record; `None` if it starts without files there.
+    /// Returns the mount source that the service's next container will have at the path of
+    /// `record`, or `None` if it starts with no files there.
     pub(crate) fn next_source(&self, name: &str, record: &MountRecord) -> Option<MountSource> {
         let service = self.services.get(name)?;
         let named = service
@@ -21,7 +22,7 @@ impl Project {
         let is_inherited = record.source.is_anonymous() && record.service == name;
         match named {
             Some(mount) => mount.real_source.clone(),
-            // With `volumes_from`, the owner of the volume is judged.
+            // With `volumes_from`, the service that owns the volume is checked instead.
             None if is_inherited || !service.volumes_from.is_empty() => Some(record.source.clone()),
             None if service.mount_of(&record.source).is_some() => Some(record.source.clone()),
             None => {
@@ -49,12 +50,13 @@ pub fn present_records(plan: &Plan<'_>, name: &str) -> Vec<MountRecord> {
         .collect()
 }
 
-/// Whether an anonymous volume has lost its container, so that Compose will not mount it again.
+/// Whether the record is for an anonymous volume whose container was removed, so that Compose will
+/// not mount it again.
 pub(crate) fn is_detached(plan: &Plan<'_>, record: &MountRecord) -> bool {
     record.source.is_anonymous() && plan.removed_container(&record.service).is_some()
 }
 
-/// Whether a new service looks like a removed one under another name.
+/// Whether the new service `name` looks like a rename of the removed service in `record`.
 fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
     let service = &plan.project.services[name];
     let is_new = !plan.previous.services.contains(name)
@@ -66,7 +68,7 @@ fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
         image: orphan.and_then(|orphan| orphan.image.as_deref()),
         is_recent: orphan.is_some() || plan.previous.services.contains(&record.service),
     };
-    // The file does not show the volumes of an image.
+    // The Compose file does not list the volumes that an image declares.
     let has_same_image = record.source.is_anonymous()
         && removed.image.is_some()
         && service.image.as_deref() == removed.image;
@@ -77,8 +79,9 @@ fn succeeds(plan: &Plan<'_>, name: &str, record: &MountRecord) -> bool {
         && (has_same_mount || has_same_image || service.may_succeed(&removed))
 }
 
-/// After a plain `down`, nothing says whose a volume was. One that the file has dropped may be that of a service whose
-/// volume is new.
+/// Guesses which leftover volume held the service's data. After `docker compose down`, nothing
+/// links a volume to its service, so a volume dropped from the Compose file may belong to a service
+/// whose volume is new.
 fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     if !plan.is_first_call() || !plan.containers.is_empty() {
         return None;
@@ -93,15 +96,17 @@ fn spare_volume(plan: &Plan<'_>, name: &str) -> Option<MountRecord> {
     Some(new.record(name, spare, scan.at?))
 }
 
-/// Whether a container has run on a mount source. Its files are then no evidence of a copy.
+/// Whether a container has run with this mount source. If so, its files do not prove that data was
+/// copied there.
 pub(super) fn was_used(plan: &Plan<'_>, source: &MountSource) -> bool {
     let is_there = |record: &MountRecord| record.source == *source;
-    // As after `docker compose create`, with which some begin a copy.
+    // A container that never ran does not count: some users run `docker compose create` before
+    // copying data.
     let is_prepared = plan
         .containers
         .iter()
         .any(|container| container.last_run.is_none() && container.records.iter().any(is_there));
-    // The last call has chosen it, but the service still has its container from before.
+    // Ignore a source that the previous run selected if the service still has its older container.
     let is_pending = |record: &MountRecord| {
         let earlier = plan
             .container(&record.service)
@@ -127,8 +132,8 @@ pub fn relocates(plan: &Plan<'_>, name: &str) -> bool {
         })
 }
 
-/// The mount in which a local service would start without data. One that runs does not start, and an anonymous volume
-/// stays with the container.
+/// Returns the mount in which a local service would start without data. Skips running containers
+/// and anonymous volumes that stay with their container.
 pub fn empty_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
     let container = plan.service_container(name);
     plan.project.services[name].data_mounts().find(|mount| {
@@ -165,7 +170,8 @@ fn was_left_empty(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
     })
 }
 
-/// The same, unless another mount has data, beside which this one may always be empty.
+/// Like [`empty_mount`], but returns `None` if another mount has data, because the empty one may
+/// then be unused.
 pub(crate) fn lost_mount<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Mount> {
     let mut mounts = plan.project.services[name].data_mounts();
     let has_data = mounts.any(|mount| plan.project.contents(mount).files == Files::Data);
@@ -183,7 +189,8 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
     let (project, mut records) = (plan.project, plan.records.clone());
     records.retain(|record| !record.source.is_anonymous());
     for record in &mut records {
-        // The data of a removed service waits for a successor until its home is forgotten.
+        // Keep the records of a removed service current until its home is forgotten, in case it
+        // returns under a new name.
         let is_waiting = !project.services.contains_key(&record.service)
             && plan.recorded_home(&record.service) == Some(&plan.cluster.hostname)
             && !project
@@ -216,14 +223,16 @@ pub fn record_mounts(plan: &mut Plan<'_>) {
     plan.placement.saved_containers = saved;
 }
 
-/// Whether the rule applies to a service. Jobs and tools have no callers.
+/// Whether the data rule applies to a service. Jobs and tools are exempt, because they have no
+/// clients.
 pub fn may_have_data(plan: &Plan<'_>, name: &str) -> bool {
     plan.project.services[name].data_label() != Some(false)
         && !plan.project.is_job(name)
         && !plan.tools.contains(name)
 }
 
-/// Whether the files in a mount belong to others: to the host, or, if the service is inactive, to an active one.
+/// Whether a mount's files belong to something else: the host, or (for an inactive service) an
+/// active service.
 pub(super) fn is_borrowed(plan: &Plan<'_>, name: &str, mount: &Mount) -> bool {
     let active = plan.names().filter(|other| plan.is_active(other));
     let mut mounts = active.flat_map(|other| plan.project.services[other].data_mounts());

@@ -1,8 +1,8 @@
-//! The facts for the [data rule](crate::rules::data), as one host knows them. Pure.
+//! Collects this host's input to the [data rule](crate::rules::data). Does no I/O.
 //!
-//! `local` and `remote` say where the data of a service is. `hazards` compares that with where it will be, and `refusals` has the
-//! texts. `doubts` warns where the evidence is gone. `tests/data_model.rs` tests all of it against a model that knows where the
-//! newest data is.
+//! `local` and `remote` locate a service's data. `hazards` compares that with the plan, and
+//! `refusals` has the error messages. `doubts` warns when evidence is missing.
+//! `tests/data_model.rs` tests all of this against a model that knows where the newest data is.
 
 pub mod doubts;
 pub mod hazards;

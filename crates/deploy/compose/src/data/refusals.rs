@@ -1,7 +1,8 @@
-//! The failed check for each [`Hazard`].
+//! Builds the error message for each [`Hazard`].
 //!
-//! Of two mount sources with files, only the user knows the right one: plain Compose may have written to either. So a remedy offers both,
-//! and replaces no files without a backup.
+//! If two mount sources have files, only the user knows which is current, because plain Compose may
+//! have written to either. So each suggested fix covers both cases, and never replaces files
+//! without a backup.
 
 use problem::{Problem, shell_word};
 use sys::text::some_of;
@@ -47,13 +48,15 @@ pub(crate) fn of_hazard(plan: &Plan<'_>, name: &str, hazard: Hazard<'_>) -> Fail
     check
 }
 
-/// The extra fix for checks that a cache is likely to fail. It turns off all data checks, so other refusals do not offer it.
+/// Suggests marking the service's data as disposable, for checks that caches often fail. That
+/// disables all data checks, so other errors do not suggest it.
 fn cache_hint(plan: &Plan<'_>, name: &str) -> String {
     let setting = plan.advice().disposable(name);
     format!("; if {name} only keeps a cache, {setting}")
 }
 
-/// Data can only be copied into a bind mount or a local named volume.
+/// Explains how to move the data here. It can only be copied into a bind mount or a local named
+/// volume.
 fn how_to_move(plan: &Plan<'_>, name: &str, from: &RemoteData, mount: Option<&Mount>) -> String {
     let force = plan.advice().force();
     let (from, to) = (some_of(&from.hosts), &plan.cluster.hostname);

@@ -1,4 +1,5 @@
-//! Where a service has its data on other hosts: by its instances, its home, and the inventories of the members.
+//! Locates a service's data on other hosts, from its instances, its home, and the members'
+//! inventories.
 
 use std::collections::BTreeSet;
 
@@ -7,18 +8,19 @@ use discovery::docker::choice::DataService;
 use super::local::{lost_mount, present_records};
 use crate::plan::Plan;
 
-/// The data that the callers of a service use, on another host.
+/// The data that a service's clients use, when it is on another host.
 #[derive(Debug)]
 pub(crate) struct RemoteData {
-    /// Several only after a forced copy.
+    /// The hosts with the data. There is more than one only after a forced copy.
     pub(super) hosts: BTreeSet<String>,
-    /// The service there, as far as it is known. That of a dead host counts as running: nobody has stopped it for a copy.
+    /// What is known about the service there. On a dead host it counts as running, because nobody
+    /// stopped it to copy the data.
     pub(super) service: DataService,
 }
 
 /// Returns `None` if the data of a local service is on this host, or nowhere.
 pub(crate) fn remote_data(plan: &Plan<'_>, name: &str) -> Option<RemoteData> {
-    // The callers of these use the data of this host, whatever others have.
+    // Clients of forced copies and hidden services use this host's data, whatever other hosts have.
     if plan.previous.copies.contains(name) || plan.project.services[name].is_hidden() {
         return None;
     }
@@ -48,7 +50,8 @@ fn host_without_instance<'a>(plan: &'a Plan<'_>, name: &str) -> Option<&'a str> 
     if let Some(home) = earlier_name.and_then(|record| plan.recorded_home(&record.service)) {
         return (home != own).then_some(home);
     }
-    // A home makes the data of other hosts outdated. This host has not run the service lately, so a user has to have said so.
+    // A recorded home makes the data on other hosts outdated. This host has not run the service
+    // recently, so it counts as the home only if a user chose it.
     let is_named = plan
         .home(name)
         .is_some_and(|home| home.reason.is_explicit());

@@ -1,7 +1,7 @@
-//! The batches in which one host runs its steps. Pure.
+//! Orders one host's steps and groups them into batches. Does no I/O.
 //!
-//! [`Graph::next`] decides the order. Replacements that are due together share a step, unless one service calls the other or memory
-//! is short.
+//! [`Graph::next`] decides the order. Replacements that are ready at the same time share a step,
+//! unless one service calls the other or memory is short.
 //!
 //! Servers of the same application may be *backups* of each other behind a load balancer, as `blue` and `green` are. They are never
 //! stopped together, and one that is down comes back before another stops.
@@ -17,9 +17,9 @@ use crate::{
     rules::{Action, Calls, Graph, Pending},
 };
 
-/// Number of services that are replaced at a time, unless the user names one.
+/// Maximum number of services replaced in parallel, unless `--parallel` is given.
 const PARALLEL_MAX: usize = 16;
-/// Memory of the programs that carry out one replacement, in KiB.
+/// Estimated memory use of the processes that perform one replacement, in KiB.
 const TASK_MEMORY: u64 = 64 << 10;
 
 /// The steps that each service needs.
@@ -40,7 +40,8 @@ pub(super) fn arrange<'a>(
         Calls::Advisory,
     );
     let mut urgent = graph.urgent(&pending(&open), |work| release.is_job(work.service));
-    // A stand-in that starts replaces nothing, and lets the names of a job's callees resolve.
+    // Start stand-ins early: they replace nothing, and jobs need them to resolve the services that
+    // they call.
     let is_stand_in_start =
         |name: &&&str| matches!(open[*name][..], [Step::Start(_)]) && !release.is_local(name);
     urgent.extend(open.keys().filter(is_stand_in_start));
@@ -62,7 +63,8 @@ pub(super) fn arrange<'a>(
                             open.remove(other);
                         }
                     }
-                    // Others are checked at the end: the health of one may depend on a later step.
+                    // Check only the callees now. Other services are checked at the end, because
+                    // their health may depend on a later step.
                     let is_new_callee = |other: &mut &str| {
                         is_started(&steps, other)
                             && together
@@ -74,7 +76,7 @@ pub(super) fn arrange<'a>(
                         .iter()
                         .flat_map(|one| backups(release, changes, one))
                     {
-                        // Under `sidecar up`, an earlier stage may have started it.
+                        // During `sidecar up`, an earlier stage may have started the backup.
                         let is_up = is_started(&steps, backup)
                             || release.containers(backup).any(LocalContainer::is_up);
                         let is_starting = is_up && is_recovering(release, changes, backup);
@@ -94,7 +96,7 @@ pub(super) fn arrange<'a>(
     steps
 }
 
-/// Whether a replacement can run beside others.
+/// Whether the replacement `new` can run in parallel with `others`.
 fn may_join(
     release: &Release<'_>,
     changes: &Changes,
@@ -112,7 +114,8 @@ fn may_join(
         other.strategy != Strategy::StartFirst
             && other.services.iter().any(|name| backups.contains(name))
     });
-    // The engine gives out the lowest free address, so another container would take the one that a neighbour knows.
+    // Docker assigns the lowest free IP address, so a parallel start could take an address that a
+    // neighbour has cached.
     let must_keep_address = all()
         .any(|one| one.strategy != Strategy::StartFirst && changes.has_neighbours(one.services[0]));
     let second_copy = |one: &Replacement<'_>| match one.strategy {
@@ -129,7 +132,8 @@ fn may_join(
                 && needed.is_some_and(|needed| needed <= changes.memory.available)
         }
     };
-    // Each call of Compose would create the network, and older engines accept one name twice.
+    // Parallel Compose runs would each create the network, and older Docker daemons allow duplicate
+    // network names.
     has_room && !is_related && !stops_backup && !must_keep_address && !changes.creates_network
 }
 
@@ -172,7 +176,9 @@ fn is_recovering(release: &Release<'_>, changes: &Changes, name: &str) -> bool {
             || !release.containers(name).any(LocalContainer::is_up))
 }
 
-/// One call of Compose starts several services, unless one waits for the health of another: that wait has no time limit there.
+/// Adds a service to the last `Start` step if possible, so that one Compose run starts several. A
+/// service that waits for another's health gets its own step, because Compose would wait without a
+/// timeout.
 fn add_start<'a>(
     release: &Release<'a>,
     changes: &Changes,
@@ -241,7 +247,8 @@ fn next<'a>(
             names.iter().any(is_callee),
             awaits_backup,
             work.action != Action::Start,
-            // The entrance of a project has its callees in a file that cannot be seen here.
+            // Replace the project's entry point last: the services that it calls are listed in a
+            // config file that is not visible here.
             release.service(name).has_fixed_port(),
         ]
     };

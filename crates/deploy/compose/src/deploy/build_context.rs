@@ -1,5 +1,5 @@
-//! Keeps the stored variables out of the images that `sidecar deploy` builds in a directory of
-//! `sidecar up`. There, `COPY .` would take `.sidecar-up` along.
+//! Keeps the stored variables out of images that `sidecar deploy` builds in a directory uploaded by
+//! `sidecar up`, where `COPY .` would include `.sidecar-up`.
 //!
 //! The user's `.dockerignore` stays as it is. Each affected build gets a temporary copy of its
 //! Dockerfile instead, with a `.dockerignore` of its own, which BuildKit prefers.
@@ -31,7 +31,8 @@ pub(super) struct PrivateBuilds {
     _scratch: Scratch,
 }
 
-/// Returns `None` if no build can see a stored variable.
+/// Writes the temporary Dockerfiles and the Compose file that selects them. Returns `None` if no
+/// build can see a stored variable.
 pub(super) fn prepare(
     engine: &DockerEngine,
     project: &Project,
@@ -100,7 +101,7 @@ pub(super) fn prepare(
     }))
 }
 
-/// Writes the Dockerfile and its ignore file, and returns the build's settings with them.
+/// Copies the Dockerfile, writes its ignore file, and returns build settings that use the copy.
 fn copy_dockerfile(build: &Copied<Build>, copy: &Path, override_file: &Path) -> io::Result<Value> {
     let context = resolved(unescaped(build.context.as_deref().unwrap_or_default()).as_ref());
     let mut original = context.join(unescaped(
@@ -127,7 +128,7 @@ fn copy_dockerfile(build: &Copied<Build>, copy: &Path, override_file: &Path) -> 
         Some(file) => fs::read(file).map_err(at(file))?,
         None => Vec::new(),
     };
-    // Labels in the override file may have the values too.
+    // Exclude the override file too: its labels may contain the variables' values.
     let override_file =
         below(&context, &resolved(&Path::new(".").join(override_file))).unwrap_or_default();
     patterns.extend(

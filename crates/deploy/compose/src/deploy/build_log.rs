@@ -1,4 +1,5 @@
-//! The output of a build or a pull. It is held back while it says nothing new, and shown if the command fails.
+//! Buffers the output of a build or pull. The output is hidden while all steps are cached, and
+//! shown if the command fails.
 
 use std::{
     collections::VecDeque,
@@ -15,13 +16,14 @@ use tokio::{
 use super::effects::{ONLY_TASK, Progress};
 use crate::{console::Console, programs::variables::UNSET_WARNING};
 
-/// Number of lines that are held back. The cause of a failure is at the end.
+/// Maximum number of buffered lines. The latest are kept, since the cause of a failure is at the
+/// end.
 const LINES_MAX: usize = 2000;
-/// Longer lines are divided.
+/// Maximum line length. Longer lines are split.
 const LINE_BYTES_MAX: u64 = 16 << 10;
 
-/// Runs Compose without a time limit. A terminal shows its latest line. A pipe gets all lines once a step of the build has run,
-/// so that a pipeline keeps the log of a real build.
+/// Runs Compose without a timeout. A terminal shows only the latest line. A pipe gets all lines
+/// once an uncached build step runs, so that CI keeps the log of a real build.
 pub(super) async fn run(
     mut command: Command,
     progress: &dyn Progress,
@@ -33,7 +35,7 @@ pub(super) async fn run(
         .stdout(input.try_clone()?)
         .stderr(input)
         .spawn()?;
-    // It holds the other end of the pipe.
+    // `command` holds the write end of the pipe, which would prevent EOF.
     drop(command);
     let mut output = BufReader::new(pipe::Receiver::from_owned_fd(output.into())?);
     let (mut held, mut is_shown) = (VecDeque::new(), false);

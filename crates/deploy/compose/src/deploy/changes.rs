@@ -1,4 +1,4 @@
-//! The facts and options from which the steps follow, apart from the release itself.
+//! The host state and options from which the steps of a release are derived.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -10,37 +10,38 @@ use ipnet::IpNet;
 use super::{record::Record, snapshots::Snapshot};
 use crate::options::{DeployOptions, Stage};
 
-/// The difference between the containers and the release, and the room for making it up.
+/// How the existing containers differ from the release, and the resources available for replacing
+/// them.
 #[derive(Debug, Default)]
 pub struct Changes {
     /// IDs of the containers that are to be replaced.
     pub outdated: BTreeSet<String>,
     pub options: DeployOptions,
-    /// `None` for the whole release.
+    /// The stage that `sidecar up` requested, or `None` to deploy the whole release.
     pub stage: Option<Stage>,
     pub(crate) creates_network: bool,
     pub(crate) record: Record,
-    /// The services that an earlier run has left unfinished, as far as this one has come to them.
+    /// The services left unfinished by an earlier run that this run has resumed so far.
     pub(crate) resumed: BTreeSet<String>,
     /// The snapshots that an earlier run has left.
     pub(crate) snapshots: Vec<Snapshot>,
     /// The listening TCP sockets of the containers whose processes are visible, by their IDs.
     pub(crate) listeners: HashMap<String, Vec<SocketAddr>>,
-    /// The share of failed calls that was accepted of each watched service.
+    /// The highest acceptable error rate of each watched service.
     pub(crate) error_limits: HashMap<String, f64>,
-    /// The restarts that were no crash, each as the ID of the container and its number of restarts.
+    /// Restarts that do not count as crashes, as (container ID, restart count).
     pub(crate) tolerated_restarts: BTreeSet<(String, u64)>,
-    /// The services whose long `healthcheck` interval has been mentioned.
+    /// The services for which the note about a long `healthcheck` interval was already printed.
     pub(crate) slow_checks: BTreeSet<String>,
     pub(crate) memory: Memory,
     pub(crate) shared_networks: Vec<SharedNetwork>,
 }
 
-/// In KiB.
+/// Available and used memory on the host, in KiB.
 #[derive(Debug, Default)]
 pub(crate) struct Memory {
     pub(crate) available: u64,
-    /// By service; missing if its processes are not visible.
+    /// Memory used by each service. Services whose processes are not visible have no entry.
     pub(crate) used: HashMap<String, u64>,
 }
 
@@ -50,12 +51,13 @@ pub(crate) struct SharedNetwork {
     pub(crate) service: String,
     /// The containers that can call the service without a stand-in. They may resolve its name only once, as nginx does.
     pub(crate) neighbours: Vec<String>,
-    /// The network's name, if the addresses can be kept: the engine gives out the lowest free one there, and they are certain.
+    /// The network's name, if the service can get its IP addresses back: the network is a bridge,
+    /// where Docker assigns the lowest free address, and the old addresses are known for certain.
     pub(crate) bridge: Option<String>,
     pub(crate) subnets: Vec<IpNet>,
-    /// Those of the service.
+    /// The service's IP addresses in this network.
     pub(crate) addresses: Vec<IpAddr>,
-    /// Whether the service has been down, so that the neighbours may know other addresses.
+    /// Whether the service has been down, in which case neighbours may have cached other addresses.
     pub(crate) was_down: bool,
     /// The IDs of the forwarders that earlier deploys have left for the service.
     pub(crate) forwarders: Vec<String>,

@@ -1,4 +1,4 @@
-//! All that a rollout does to the world. Tests put fakes behind these traits.
+//! Traits for all side effects of a rollout. Tests implement them with fakes.
 
 #![allow(async_fn_in_trait, reason = "a rollout runs in one task")]
 
@@ -20,9 +20,9 @@ use crate::{
     project::{ComposeService, LocalContainer},
 };
 
-/// The containers of one project on this host.
+/// Docker operations on the containers of one project on this host.
 pub trait Engine {
-    /// A container that does nothing but occupy addresses. It ends with this command at the latest.
+    /// A container that only reserves IP addresses. It exits with this command at the latest.
     type Placeholder;
 
     /// The containers of a service, running or not.
@@ -32,7 +32,7 @@ pub trait Engine {
     /// The listening TCP sockets of a service's container; `None` if they cannot be seen.
     fn listeners(&self, container: &LocalContainer) -> Option<Vec<SocketAddr>>;
     async fn last_run(&self, id: &str) -> LastRun;
-    /// The end of a container's log; empty if its log driver has none.
+    /// Returns the last lines of a container's log, or none if its log driver keeps no log.
     async fn last_lines(&self, id: &str) -> Vec<String>;
     /// Runs `up` for these services alone.
     async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error>;
@@ -48,8 +48,9 @@ pub trait Engine {
     async fn rename(&self, id: &str, name: &str) -> Result<(), Error>;
     async fn has_image_of(&self, container: &LocalContainer) -> bool;
     async fn save(&self, container: &LocalContainer) -> Result<Snapshot, Error>;
-    /// Creates the container of a snapshot, and returns its ID. `returned` has the old and new IDs of those that were created
-    /// before it, since it may join one of them. Its own are added.
+    /// Recreates a container from a snapshot, and returns its ID. `returned` maps the old IDs of
+    /// already restored containers to their new IDs, since this container may join one of them.
+    /// This container's IDs are added.
     async fn create(
         &self,
         snapshot: &Snapshot,
@@ -64,29 +65,31 @@ pub trait Engine {
     /// Starts a forwarder at the lowest free address of its network.
     async fn start_forwarder(&self, forwarder: &Forwarder<'_>) -> Result<LocalContainer, Error>;
     async fn store(&self, record: &Record) -> Result<(), Error>;
-    /// Changes the files that `sidecar up` has sent for these services.
+    /// Applies `event` to the bind-mounted files that `sidecar up` uploaded for these services.
     fn change_files(&self, services: &[&str], event: Event) -> Result<(), Error>;
 }
 
-/// What `up` does with the containers that exist.
+/// What `docker compose up` does with existing containers.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Existing {
     ReplaceOutdated,
     ReplaceAll,
     Keep,
-    /// It keeps them, and adds new ones up to this number.
+    /// Keeps existing containers, and adds new ones up to this total.
     ScaleTo(usize),
 }
 
-/// This host's agent. Services have their names in the cluster.
+/// Requests to this host's agent. Services are identified by their cluster-wide names.
 pub trait Agent {
     async fn instances(&self, service: &str) -> Result<Vec<Instance>, Error>;
-    /// The check of a local instance. Unlike its status, a drain does not hide that.
+    /// Returns the health check result of a local instance. Unlike the instance's status, it is not
+    /// masked by a drain.
     async fn check(&self, id: &str) -> Result<Check, Error>;
-    /// The calls of the last minute, from all hosts.
+    /// Returns each instance's call counts for the last minute, from all hosts.
     async fn calls(&self, service: &str) -> Result<Vec<Calls>, Error>;
     async fn called_ports(&self, id: &str) -> Result<BTreeSet<u16>, Error>;
-    /// Drains an instance for the `timeout`. Answers after a `wait` for all hosts, and one of `idle` for open calls.
+    /// Drains an instance for `timeout`. Waits up to `wait` for all hosts to confirm, and up to
+    /// `idle` for open calls to finish.
     async fn drain(
         &self,
         id: &str,
@@ -97,14 +100,16 @@ pub trait Agent {
     async fn undrain(&self, id: &str) -> Result<(), Error>;
     /// Waits until all hosts route to an instance.
     async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
-    /// Keeps calls from the other local instances of a service for some seconds, while any instance can take them.
+    /// Withholds traffic for a few seconds from the service's local instances that are not in
+    /// `except`, as long as some instance can take it.
     async fn hold(&self, service: &str, except: &[&str]) -> Result<(), Error>;
     async fn end_hold(&self, service: &str) -> Result<(), Error>;
     /// Makes one attempt to take or renew the cluster's lock for replacing a service.
     async fn acquire_lock(&self, service: &str) -> Result<Turn, Error>;
     async fn release_lock(&self, service: &str) -> Result<(), Error>;
     async fn note(&self, project: &str, event: &DeployEvent) -> Result<(), Error>;
-    /// Compares this host's services with the goal of the deploy, and with `asks_peers` those of its other hosts.
+    /// Compares this host's services with the deploy's desired state. With `asks_peers`, includes
+    /// the deploy's other hosts.
     async fn compare(&self, project: &str, asks_peers: bool) -> Result<Vec<ServiceStatus>, Error>;
 }
 
@@ -112,39 +117,40 @@ pub trait Agent {
 pub enum Check {
     NoResult,
     Passes,
-    /// With the evidence.
+    /// The check failed, with this explanation.
     Fails(String),
 }
 
-/// The calls of one instance.
+/// Call counts of one instance.
 #[derive(Debug, Default)]
 pub struct Calls {
     pub id: String,
     pub total: u64,
     pub errors: u64,
     pub error_share: Option<f64>,
-    /// The requests that it has not answered for over a second.
+    /// Number of requests that have waited over a second for a response.
     pub waiting: u64,
 }
 
-/// The number of the task while there is only one.
+/// The task number to use when no tasks run in parallel.
 pub const ONLY_TASK: usize = 0;
 
-/// The output. Each of the tasks that run together has a number, and one action at a time.
+/// Reports progress to the user. Parallel tasks are identified by number, and each has one action
+/// at a time.
 pub trait Progress {
-    /// Begins an action. The one before it has succeeded.
+    /// Begins an action, and marks the task's previous action as successful.
     fn begin(&self, task: usize, subject: &str, action: &str);
     /// Whether the user sees each [detail](Progress::detail) at once, as on a terminal.
     fn is_live(&self) -> bool;
 
-    /// Gives the present reason for its wait.
+    /// Shows what the current action is waiting for.
     fn detail(&self, task: usize, detail: &str);
     /// Ends the action, if there is one.
     fn end(&self, task: usize, ending: Ending<'_>);
-    /// Says something on which the user may need to act.
+    /// Prints a warning that the user may need to act on.
     fn warn(&self, text: &str);
 
-    /// Says a routine fact.
+    /// Prints an informational message.
     fn note(&self, text: &str);
 
     fn show_log(&self, container: &str, lines: &[String]);
@@ -154,7 +160,7 @@ pub trait Progress {
 pub enum Ending<'a> {
     Done,
     Failed,
-    /// It has proved nothing, for this reason.
+    /// The action neither passed nor failed, for this reason.
     Inconclusive(&'a str),
 }
 
@@ -164,7 +170,7 @@ impl Ending<'_> {
     }
 }
 
-/// Whether an error says that the agent is away or busy, as in a restart.
+/// Whether an error means that the agent is unreachable or busy, as during a restart.
 pub fn is_away(error: &Error) -> bool {
     error.exit == Exit::Unreachable || error.problem.code == Some(Code::Unavailable)
 }

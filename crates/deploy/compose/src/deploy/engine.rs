@@ -1,7 +1,7 @@
-//! The real [`Engine`]: Docker and Compose.
+//! The real [`Engine`], which uses Docker and Compose.
 //!
-//! Compose creates and starts each container, since it also copies secrets into it and runs its hooks. No action is cut
-//! short by Ctrl-C, so the caller knows the state that it has to undo.
+//! Compose creates and starts each container, since it also copies secrets into it and runs its
+//! hooks. Ctrl-C never cuts an action short, so the caller always knows what to undo.
 
 use std::{
     collections::BTreeMap,
@@ -27,7 +27,7 @@ use crate::{
     project::{ComposeService, LocalContainer},
 };
 
-/// The engine of this host, and Compose with all files of one project.
+/// This host's Docker client, and the Compose command line with all files of one project.
 #[derive(Debug)]
 pub struct DockerEngine {
     pub(crate) project: String,
@@ -106,7 +106,7 @@ impl Engine for DockerEngine {
 
     async fn up(&self, services: &[&str], mut existing: Existing) -> Result<(), Error> {
         if self.hashes_dependencies {
-            // The dependencies have had their steps, so a call that starts nothing leaves them alone.
+            // The dependencies are already deployed, so `up --no-start` leaves them unchanged.
             self.run_up(&["--no-start"], services, existing).await?;
             if matches!(existing, Existing::ReplaceOutdated | Existing::ReplaceAll) {
                 existing = Existing::Keep;
@@ -157,7 +157,8 @@ impl Engine for DockerEngine {
     ) -> Result<String, Error> {
         let created = snapshot.create(&self.docker, returned).await;
         let id = created.context(format!("cannot restore {}", snapshot.container.name))?;
-        // Its image is about to lose the snapshot's name. The end of the command repeats this, and reports a failure.
+        // Tag the restored container's image before the snapshot's tag is removed. The end of the
+        // command retries this and reports any failure.
         let _ = snapshots::keep_images(&self.docker, &self.project).await;
         Ok(id)
     }
@@ -205,7 +206,7 @@ impl Engine for DockerEngine {
 
     async fn store(&self, record: &Record) -> Result<(), Error> {
         let store = Store::open(&self.docker, &self.project).await?;
-        // The command has warned that it could not store the placement.
+        // No placement is stored, and the command has already warned about that.
         let Some(mut body) = store.body().cloned() else {
             return Ok(());
         };

@@ -1,7 +1,8 @@
-//! The containers that `up` would replace, from a dry run of Compose.
+//! Predicts which containers `docker compose up` would replace, using a dry run.
 //!
-//! Only Compose knows all reasons: settings, images, joined containers, networks and volumes. Its report is a text for people,
-//! so one that mentions none of the running containers is an error, and never means "unchanged".
+//! Only Compose knows all the reasons: settings, images, joined containers, networks and volumes.
+//! Its output is meant for humans, so output that mentions none of the running containers is
+//! treated as an error, never as "unchanged".
 
 use std::collections::BTreeMap;
 
@@ -21,7 +22,8 @@ use crate::{
     project::{LocalContainer, Project},
 };
 
-/// Unless the command `has_provided_images`, a missing one is yet to be built or pulled.
+/// Finds the outdated containers. If `has_provided_images` is false, a missing image is one that
+/// will still be built or pulled.
 pub(super) async fn changes(
     engine: &DockerEngine,
     release: &Release<'_>,
@@ -45,7 +47,8 @@ pub(super) async fn changes(
     for name in &services {
         let count = release.containers(name).count();
         if !has_provided_images && count > 0 && image_id(engine, release, name).await.is_none() {
-            // Compose cannot try a replacement without the image. A removal marks the containers as outdated too.
+            // Compose cannot simulate a replacement without the image. Scaling to zero also marks
+            // the containers as outdated.
             line.args.push(format!("--scale={name}=0"));
         } else if count > release.replicas(name) && release.service(name).container_name.is_none() {
             // Compose would remove surplus containers, and not say whether they are outdated.
@@ -72,7 +75,8 @@ pub(super) async fn changes(
         }
         result => result?,
     };
-    // Such a Compose also names the dependents of a changed service. Their calls pass a stand-in, so they can stay.
+    // Compose versions that hash dependencies also list the dependents of a changed service. Those
+    // call it through a stand-in, so they need no replacement.
     if engine.hashes_dependencies {
         for container in compared {
             if changes.outdated.contains(&container.id)
@@ -85,8 +89,8 @@ pub(super) async fn changes(
     Ok(changes)
 }
 
-/// Whether a stage can do without a dry run. That of the preflight checks has covered the images, networks and volumes, and the
-/// hashes cover what a stage can change.
+/// Whether a stage can skip the dry run. The preflight dry run covered images, networks and
+/// volumes, and the config hashes cover everything that a stage can change.
 fn are_known_to_be_current(release: &Release<'_>, containers: &[&LocalContainer]) -> bool {
     let plan = release.plan;
     let Some(outdated) = plan
@@ -188,7 +192,8 @@ pub(crate) fn parse(report: &str, containers: &[&LocalContainer]) -> Result<Chan
     Ok(changes)
 }
 
-/// Whether Compose was killed before it gave the container its name.
+/// Whether the container still has the temporary name that Compose uses while recreating it,
+/// because Compose was killed.
 fn has_temporary_name(container: &LocalContainer) -> bool {
     let prefix = container
         .name

@@ -1,4 +1,4 @@
-//! What this host should run once the steps are done. Pure.
+//! Computes the desired state: what this host should run after the deploy. Does no I/O.
 
 use deploy_state::{DeployGoal, ServiceGoal};
 
@@ -8,7 +8,8 @@ use super::{
 };
 
 impl Release<'_> {
-    /// The caller adds the revision and the hosts. `named` are the services of a partial deploy.
+    /// Returns the desired state, without the revision and the hosts, which the caller adds.
+    /// `named` lists the services of a partial deploy.
     pub fn goal(&self, steps: &[Step<'_>], changes: &Changes, named: &[String]) -> DeployGoal {
         let (project, is_partial) = (self.plan.project, !named.is_empty());
         let mut goal = DeployGoal {
@@ -31,7 +32,7 @@ impl Release<'_> {
             let is_named = named.iter().any(|other| other == name);
             let is_running = own.clone().any(|container| container.is_running);
             let is_included = match replicas {
-                // This replaces the goal of a failed deploy that placed it here.
+                // Overwrite the desired state from a failed deploy that placed the service here.
                 0 if is_partial => is_named && !is_running,
                 0 => has_work && is_running,
                 _ => !is_partial || is_named,

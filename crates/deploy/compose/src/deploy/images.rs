@@ -1,4 +1,4 @@
-//! The images of a release. They are complete before any container is touched.
+//! Builds and pulls the images of a release, before any container is touched.
 
 use std::{collections::BTreeMap, env};
 
@@ -22,7 +22,8 @@ use crate::{
     output::{BUILD, PULL},
 };
 
-/// With the containerd store, the default attestation gives each build of the same files another ID, which looks like a release.
+/// Disables default attestations. With the containerd store, they give each build of the same files
+/// a new image ID, which would look like a new release.
 const NO_ATTESTATIONS: &str = "BUILDX_NO_DEFAULT_ATTESTATIONS";
 
 /// Builds and pulls the images, except in a dry run.
@@ -79,7 +80,8 @@ impl Provider<'_> {
         outcome.map_err(|error| error.problem.coded(Code::BuildFailed).into())
     }
 
-    /// Records the images that a build has superseded, and removes those that earlier builds have.
+    /// Records the images that this build superseded, and removes those superseded by earlier
+    /// builds.
     async fn record_build(&self, before: BTreeMap<&str, Image>) -> Result<(), Error> {
         let engine = self.engine;
         let mut replaced = Vec::new();
@@ -120,7 +122,8 @@ impl Provider<'_> {
         engine.store(&record).await
     }
 
-    /// The containerd store gives a digest to built images too, so there Compose's label decides.
+    /// Whether an image came from a registry. The containerd store gives built images a digest too,
+    /// so there Compose's project label decides.
     async fn was_pulled(&self, image: &Image) -> bool {
         let has_digest = image.repo_digests.iter().flatten().next().is_some();
         let has_classic_store = async || {
@@ -134,7 +137,8 @@ impl Provider<'_> {
     }
 
     async fn pull(&self, options: &DeployOptions) -> Result<(), Error> {
-        // By itself, Compose leaves out an image with `pull_policy: missing` that the engine has.
+        // Without `--policy=always`, Compose skips existing images that have
+        // `pull_policy: missing`.
         const ALWAYS: &[&str] = &["pull", "--policy=always"];
         let services = pulled(self.engine, self.release, options).await;
         let outcome = self
@@ -175,7 +179,8 @@ impl Provider<'_> {
         Ok(())
     }
 
-    /// The services that may be pulled, and whose tags still have the built images in `tags`.
+    /// Returns the services that allow a pull and whose tag still points to the locally built image
+    /// in `tags`.
     async fn overwritten(&self, tags: &BTreeMap<String, String>) -> Vec<&str> {
         let mut services = Vec::new();
         for name in self
@@ -231,7 +236,7 @@ impl Provider<'_> {
     }
 }
 
-/// Each user has separate logins, and some deploys run as root.
+/// Suggests `docker login` for the right user: logins are per user, and some deploys run as root.
 fn login_hint() -> String {
     let login = match (rustix::process::geteuid().is_root(), env::var("USER")) {
         (true, _) if env::var_os("SUDO_USER").is_some() => {
@@ -285,7 +290,8 @@ pub async fn pulled<'a>(
     pulled
 }
 
-/// The ID of the image that a new container of a service would have; `None` if the engine lacks it.
+/// The ID of the image that a new container of a service would use; `None` if Docker does not have
+/// it.
 pub(super) async fn image_id(
     engine: &DockerEngine,
     release: &Release<'_>,

@@ -1,4 +1,4 @@
-//! The gathering of the [`Changes`]. It changes nothing.
+//! Inspects the host to collect the [`Changes`]. Read-only.
 
 use problem::Error;
 
@@ -31,7 +31,8 @@ pub async fn changes(
             changes.listeners.insert(container.id.clone(), listeners);
         }
     }
-    // Without an outdated container, a service may still start again, and a direct one may get an ingress.
+    // Even without outdated containers, addresses can change: a stopped service may start, or a
+    // direct service may get an ingress.
     let may_change_address = |name: &str| {
         let is_down = !release.containers(name).any(LocalContainer::is_up);
         release.has_direct_callers(name)

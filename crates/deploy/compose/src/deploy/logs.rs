@@ -1,4 +1,5 @@
-//! The end of a failed container's log. It goes to the log of a pipeline, which more people read than that of a host.
+//! Reads the end of a failed container's log and masks secrets in it. The lines go to CI logs,
+//! which more people can read than a host's logs.
 
 use std::{cmp::Reverse, path::Path};
 
@@ -9,13 +10,13 @@ use crate::project::{Project, sections::unescaped};
 
 const LINES: usize = 15;
 const SECRET_WORDS: [&str; 4] = ["KEY", "PASS", "SECRET", "TOKEN"];
-/// A shorter value, such as `true`, occurs in any log.
+/// Minimum length of a masked value. Shorter values, such as `true`, occur in any log.
 const SECRET_BYTES_MIN: usize = 6;
 /// Maximum size of a secret's file.
 const FILE_BYTES_MAX: u64 = 1 << 20;
 const MASK: &str = "***";
 
-/// Empty if its log driver has none.
+/// Returns the last lines of a container's log, or none if its log driver keeps no log.
 pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
     let log = docker.log(id, LINES).await;
     log.unwrap_or_default().lines().map(str::to_owned).collect()
@@ -25,7 +26,7 @@ pub async fn last_lines(docker: &DockerClient, id: &str) -> Vec<String> {
 /// that are named like secrets. A log has lines, so each line of a value counts by itself.
 pub fn secrets(project: &Project) -> Vec<String> {
     let mut values = project.confidential_values.clone();
-    // A tag is no secret, and tells which version has failed.
+    // An image tag is not secret, and shows which version failed.
     values.retain(|value| {
         let mut images = project.services.values().flat_map(|service| &service.image);
         !images.any(|image| image.ends_with(&format!(":{value}")))
@@ -57,12 +58,12 @@ pub fn secrets(project: &Project) -> Vec<String> {
             .filter(|line| line.len() >= SECRET_BYTES_MIN)
             .map(str::to_owned),
     );
-    // Masking a part of a secret first would leave its rest readable.
+    // Longest first: masking a substring of a secret would leave the rest readable.
     secrets.sort_by_key(|secret| Reverse(secret.len()));
     secrets
 }
 
-/// Also masks the password of any URL, which may be short or percent-encoded.
+/// Masks `secrets` in log lines, and any URL password, which may be short or percent-encoded.
 pub fn redacted(lines: Vec<String>, secrets: &[String]) -> Vec<String> {
     let redact = |line: String| {
         let line = secrets

@@ -1,12 +1,12 @@
-//! The memory of the host and of its services, from `/proc`. The engine's figures take a second, and need a control group for
-//! memory, which small machines often lack.
+//! Reads the memory use of the host and its services from `/proc`. Docker's stats take a second and
+//! need the memory cgroup, which small machines often lack.
 
 use std::fs;
 
 use super::changes::Memory;
 use crate::project::LocalContainer;
 
-/// Blocks.
+/// Measures available memory and the use of each service. Does blocking I/O.
 pub(super) fn measure(containers: &[LocalContainer]) -> Memory {
     let host = fs::read_to_string("/proc/meminfo").unwrap_or_default();
     let mut memory = Memory {

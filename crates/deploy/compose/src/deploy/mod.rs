@@ -1,11 +1,13 @@
-//! `sidecar deploy`, apart from its flags and its output.
+//! The logic of `sidecar deploy`, without its flags and output.
 //!
-//! `images` builds and pulls. `changes` has the facts from which `steps` and `batches` decide, and `inspect` gathers them: by a
-//! `forecast` of Compose, and from the `memory` and the `neighbours` of the containers. `rollout` carries out the steps through
-//! the traits of `effects`, and judges a new container by the `ports` of its predecessor.
+//! `images` builds and pulls. `inspect` collects the `changes` from a Compose dry run (`forecast`)
+//! and from the containers' `memory` and `neighbours`. `steps` and `batches` turn those into a
+//! plan. `rollout` executes it through the traits in `effects`, and checks a new container against
+//! the `ports` of its predecessor.
 //!
-//! Each run derives its steps from the containers that exist. What a rollback needs is in the engine, as a `record` and `snapshots`, so
-//! the next run repairs a killed one. Each drain, hold and lock ends by itself.
+//! Each run derives its steps from the existing containers. The rollback state is stored in Docker,
+//! as a `record` and `snapshots`, so the next run can repair a killed one. Drains, holds and locks
+//! expire on their own.
 
 mod batches;
 mod build_context;

@@ -1,5 +1,6 @@
-//! The containers that share a network with a service, and call it without a stand-in: those outside the project, and with the
-//! label `SidecarDirect` also those inside. The neighbours of a stand-in are all its callers.
+//! Finds a service's *neighbours*: containers that share a network with it and call it without a
+//! stand-in. These are containers outside the project and, with the label `SidecarDirect`, also
+//! those inside. All callers of a stand-in are its neighbours.
 
 use std::net::IpAddr;
 
@@ -64,13 +65,14 @@ pub(super) async fn find(
     Ok(shared)
 }
 
-/// Returns how many more forwarders a network has room for. Together they may take half of its free addresses.
+/// Returns how many more forwarders fit in a network. Together they may take half of its free
+/// addresses.
 fn spare_forwarders(network: &Network, members: &[&Container]) -> usize {
     let ranges = network
         .pools()
         .filter_map(|pool| pool.range.as_ref().or(pool.subnet.as_ref())?.parse().ok());
     let addresses = ranges.map(|range: Ipv4Net| range.hosts().size_hint().0);
-    // One is the gateway's. A network with only IPv6 has enough.
+    // Subtract the gateway's address. An IPv6-only network counts as unlimited.
     let addresses = addresses
         .reduce(usize::saturating_add)
         .unwrap_or(usize::MAX)
@@ -94,8 +96,9 @@ pub(crate) fn last_addresses(release: &Release<'_>, record: &Record, service: &s
     }
 }
 
-/// A restart since the last deploy may have changed the addresses of a service that is down now. Then the lowest free ones are
-/// as good a guess as the recorded ones.
+/// Whether the service's last IP addresses are known for certain. If it is down now, a restart
+/// since the last deploy may have changed them, and the lowest free addresses are as good a guess
+/// as the recorded ones.
 fn are_addresses_certain(release: &Release<'_>, record: &Record, service: &str) -> bool {
     let mut containers = release.containers(service);
     release.has_direct_callers(service)
@@ -103,11 +106,12 @@ fn are_addresses_certain(release: &Release<'_>, record: &Record, service: &str) 
         || containers.any(|container| container.is_up() || container.has_started_once)
 }
 
-/// A container gives up its address whenever it stops.
+/// Whether the service may have stopped since the last deploy. A container releases its IP address
+/// whenever it stops.
 fn has_been_down(release: &Release<'_>, record: &Record, service: &str) -> bool {
     let mut containers = release.containers(service).peekable();
     if let Some(pending) = record.pending_addresses.get(service) {
-        // A neighbour that has restarted since the unfinished run knows a temporary address.
+        // A neighbour that restarted after the unfinished run has cached a temporary address.
         let is_held = |address| {
             containers
                 .clone()
@@ -128,12 +132,12 @@ fn may_keep_address(release: &Release<'_>, container: &Container, service: &str)
         return false;
     }
     if label("com.docker.compose.project") == Some(&release.project.name) {
-        // An ingress has an owner, and is called only at its published ports.
+        // Exclude an ingress (a stand-in with an owner): it is only called on its published ports.
         let is_stand_in = release.owner(service).is_none()
             && release.containers(service).all(|old| old.is_stand_in);
         return (is_stand_in || release.has_direct_callers(service))
             && label(SERVICE) != Some(service);
     }
-    // A reverse proxy that reads the settings of containers follows their changes.
+    // A reverse proxy that is configured through container settings notices address changes itself.
     !release.service(service).has_proxy_settings()
 }

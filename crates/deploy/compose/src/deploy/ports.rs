@@ -1,14 +1,15 @@
-//! The TCP ports at which a new container without a check of its own has to listen. Pure.
+//! Decides which TCP ports a new container without a health check must listen on. Does no I/O.
 //!
-//! A declaration alone says little: workers inherit `EXPOSE`, and files keep ports that nothing opens. Neither does a socket: it
-//! may be that of a debugger. So a port is required if the predecessor listened at it, and it is declared or was called.
+//! A declared port alone proves little: workers inherit `EXPOSE`, and Compose files keep unused
+//! ports. Neither does an open socket, which may be a debugger's. So a port is required if the
+//! predecessor listened on it, and it is declared or received calls.
 
 use std::{collections::BTreeSet, net::SocketAddr};
 
 use serde::{Deserialize, Serialize};
 use sys::text::some_of;
 
-/// From here on, the kernel gives out ports to programs that ask for any.
+/// Start of the kernel's ephemeral port range.
 const FIRST_RANDOM: u16 = 32_768;
 
 pub(crate) type Ports = BTreeSet<u16>;
@@ -17,28 +18,29 @@ pub(crate) type Ports = BTreeSet<u16>;
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct PortUse {
-    /// Those that the Compose file shows.
+    /// Ports declared in the Compose file.
     pub(crate) declared: Ports,
-    /// The same with those of the image.
+    /// The declared ports plus those that the image exposes.
     pub(crate) exposed: Ports,
-    /// Those at which other containers reach it.
+    /// Listening ports that other containers can reach.
     pub(crate) open: Ports,
-    /// Those at which the proxy has brought it calls.
+    /// Ports that received calls through the proxy.
     pub(crate) called: Ports,
 }
 
-/// What is asked of a container.
+/// The ports that a new container must listen on.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub(crate) struct Required {
     all: Ports,
-    /// Ports without a history, of which any may be unused.
+    /// At least one of these ports must be open. Used when the history does not show which one
+    /// matters.
     one_of: Ports,
-    /// Whether it has to listen somewhere.
+    /// Whether the container must listen on at least one port.
     any: bool,
 }
 
 impl PortUse {
-    /// What is asked of a successor with these declarations.
+    /// Returns the ports required of the next release, given its declared and exposed ports.
     pub(crate) fn required(&self, declared: &Ports, exposed: &Ports) -> Required {
         let exposed = declared | exposed;
         if self.open.is_empty() {
@@ -56,7 +58,8 @@ impl PortUse {
         let kept = &self.open - &dropped;
         let added = &(&(declared - &self.declared) | &(&exposed - &self.exposed)) - &self.open;
         let used = &kept & &(&exposed | &self.called);
-        // A newly declared port may take the place of one that the file never named, and so cannot drop.
+        // A newly declared port may replace one that was never declared, and whose removal the
+        // Compose file therefore cannot show.
         let all = if added.is_empty() {
             used.clone()
         } else {
@@ -65,7 +68,8 @@ impl PortUse {
         let one_of = if kept != self.open || all != used {
             &added | &(&used - &all)
         } else if all.is_empty() && kept.first().is_some_and(|port| *port < FIRST_RANDOM) {
-            // Nothing says which of them matters, and calls may have been forgotten in a restart.
+            // It is unknown which port matters: the record of calls may have been lost in a
+            // restart.
             &added | &kept
         } else {
             Ports::new()
@@ -83,7 +87,7 @@ impl Required {
         *self == Self::default()
     }
 
-    /// Says what these sockets lack; `None` if nothing.
+    /// Describes how `listeners` fail the requirement, or returns `None` if they meet it.
     pub(crate) fn mismatch(&self, listeners: &[SocketAddr]) -> Option<String> {
         let open = open(listeners);
         let missing = &self.all - &open;
@@ -119,7 +123,7 @@ impl Required {
     }
 }
 
-/// The ports that other containers reach.
+/// Returns the listening ports that are not bound to a loopback address.
 pub(crate) fn open(listeners: &[SocketAddr]) -> Ports {
     let reachable = listeners
         .iter()

@@ -1,4 +1,4 @@
-//! What the command has seen of earlier releases on this host. It is part of the stored placement. Pure.
+//! The record of earlier releases on this host, kept in the stored placement. Does no I/O.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -11,22 +11,24 @@ use serde_json::json;
 
 use super::{ports::PortUse, snapshots::Snapshot};
 
-/// By service.
+/// Per-service state that one deploy leaves for the next.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Record {
-    /// The ports of its last release that worked. They judge the next one, even if no container of it is left.
+    /// The ports of each service's last working release. The next release is checked against them,
+    /// even if no old container is left.
     pub(crate) ports: BTreeMap<String, PortUse>,
     /// The services whose new containers have neither passed nor been rolled back. Each has the IDs of its *predecessors*: the
     /// containers that served before, which a rollback restores.
     pub(crate) unfinished: BTreeMap<String, Vec<String>>,
-    /// The last addresses of a service. The engine forgets those of a container that stops.
+    /// The last IP addresses of each service. Docker forgets them when a container stops.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) addresses: BTreeMap<String, Vec<IpAddr>>,
     /// The old addresses of a service until its replacement via temporary containers is complete or rolled back.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_addresses: BTreeMap<String, Vec<IpAddr>>,
-    /// The names of the containers that had these addresses. They count only while the addresses are pending.
+    /// The names of the containers that had the `pending_addresses`. Only valid while those are
+    /// pending.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) pending_names: BTreeMap<String, BTreeSet<String>>,
     /// The ID of the image that the last build of a service has superseded.
@@ -35,13 +37,14 @@ pub struct Record {
     /// The IDs of older images that were still in use at the last build.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub(crate) superseded_images: BTreeSet<String>,
-    /// The tags whose pulled image a build has replaced, each with the ID of the built one.
+    /// Tags whose pulled image was overwritten by a local build, with the ID of the built image.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(crate) overwritten_tags: BTreeMap<String, String>,
 }
 
 impl Record {
-    /// Version 0.5.0 leaves only snapshots, and so does a prune of volumes.
+    /// Reads the stored record, or rebuilds it from snapshots. Only snapshots exist after version
+    /// 0.5.0 or a volume prune.
     pub(crate) fn read(body: Option<&ChoiceBody>, snapshots: &[Snapshot]) -> Self {
         if let Some(record) =
             body.and_then(|body| sys::json::decode(&body.releases.to_string()).ok())

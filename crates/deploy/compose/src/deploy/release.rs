@@ -32,13 +32,14 @@ pub enum Step<'a> {
     Start(Vec<&'a str>),
     /// Waits until services are healthy.
     Check(Vec<&'a str>),
-    /// Runs a job to its end.
+    /// Runs a job to completion.
     Job(&'a str),
     /// Replaces services that do not depend on each other, all at once.
     Replace(Vec<Replacement<'a>>),
-    /// Stops the containers of a service that the project no longer has. They can return until the end of the run.
+    /// Stops the containers of a service that was removed from the project. They can be restored
+    /// until the run ends.
     Retire(&'a str),
-    /// Removes the containers of a service, apart from so many current ones.
+    /// Removes a service's containers, except for `kept` up-to-date ones.
     Remove { service: &'a str, kept: usize },
 }
 
@@ -59,7 +60,7 @@ impl<'a> Step<'a> {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Replacement<'a> {
-    /// A service, and after it those that can change only with it.
+    /// The service, followed by the services that must be replaced together with it.
     pub services: Vec<&'a str>,
     pub strategy: Strategy,
 }
@@ -71,11 +72,11 @@ pub enum Strategy {
     /// Temporary containers start beside the old ones, and serve until permanent ones have the old addresses. So callers that
     /// resolve the name each time see no outage, and those that cache an address recover.
     ViaTemporary,
-    /// The old ones stop before that, for this reason.
+    /// The old containers stop before the new ones start, for this reason.
     StopFirst(&'static str),
 }
 
-/// Names the services of some containers.
+/// Lists the services of these containers, for use in a message.
 pub fn services_of(containers: &[LocalContainer]) -> String {
     let services: BTreeSet<_> = containers
         .iter()
@@ -129,12 +130,12 @@ impl<'a> Release<'a> {
         self.service(name).replicas()
     }
 
-    /// Whether a service runs its own program here, and is no stand-in or lock.
+    /// Whether the service itself runs on this host, as opposed to a stand-in or lock container.
     pub fn is_local(&self, name: &str) -> bool {
         self.service(name).label(STAND_IN).is_none()
     }
 
-    /// Whether a service is a job of the user.
+    /// Whether a service is a user-defined job.
     pub fn is_job(&self, name: &str) -> bool {
         self.plan.project.is_job(name)
     }
@@ -144,7 +145,7 @@ impl<'a> Release<'a> {
         self.plan.takes_lock(job).then(|| self.plan.lock_of(job))
     }
 
-    /// Whether the containers of a service become instances.
+    /// Whether the service's containers are announced to the cluster as instances.
     pub fn is_announced(&self, name: &str) -> bool {
         self.project
             .services
@@ -152,17 +153,19 @@ impl<'a> Release<'a> {
             .is_some_and(|service| !service.is_hidden())
     }
 
-    /// Whether containers of the project call a service without a stand-in because of its label, before or after the release.
+    /// Whether the `SidecarDirect` label lets the project's containers call the service without a
+    /// stand-in, before or after the release.
     pub(super) fn has_direct_callers(&self, name: &str) -> bool {
         self.plan.is_direct(name) || self.plan.was_direct(name)
     }
 
-    /// Whether the addresses of a service are recorded, for the case that it is down at the next deploy.
+    /// Whether the service's IP addresses are recorded, in case it is down at the next deploy.
     pub(super) fn keeps_addresses(&self, name: &str) -> bool {
         self.has_direct_callers(name) || (self.plan.local.contains(name) && !self.is_job(name))
     }
 
-    /// Whether a new version may have changed data that an earlier one would then read.
+    /// Whether the service keeps data, which a new version may have changed by the time of a
+    /// rollback.
     pub(super) fn is_stateful(&self, name: &str) -> bool {
         match self.plan.project.services.get(name) {
             Some(own) => own.persistence(self.has_anonymous_volume(name)) == Persistence::Stateful,
@@ -172,7 +175,7 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Whether the old containers of these services may return after new ones have run.
+    /// Whether the old containers of these services may be restored after new ones have run.
     pub(super) fn can_roll_back(&self, services: &[&str]) -> bool {
         services.iter().all(|name| {
             !self.is_stateful(name)
@@ -184,7 +187,7 @@ impl<'a> Release<'a> {
         })
     }
 
-    /// Names some services. Stand-ins are only counted.
+    /// Lists services for a progress line. Stand-ins are counted rather than named.
     pub fn subject(&self, services: &[&str]) -> String {
         let local = Vec::from_iter(services.iter().copied().filter(|name| self.is_local(name)));
         subject(&local, services.len() - local.len())
@@ -222,18 +225,18 @@ impl<'a> Release<'a> {
         containers.filter(move |container| !project.services.contains_key(&container.service))
     }
 
-    /// Name of a service in the cluster. The project may no longer have it.
+    /// Returns the cluster-wide name of a service, even one that was removed from the project.
     pub fn qualified(&self, name: &str) -> String {
         self.plan.project.qualified(name)
     }
 
-    /// Time that the open calls of a service may take.
+    /// How long the service's open calls may take to finish.
     pub fn grace_period(&self, name: &str) -> Duration {
         let service = self.project.services.get(name);
         service.map_or(GRACE_PERIOD, ComposeService::grace_period)
     }
 
-    /// The TCP ports that the Compose file shows of a service.
+    /// The TCP ports that the Compose file declares for a service.
     pub(super) fn declared_ports(&self, name: &str) -> Ports {
         let project = self.plan.project;
         let all = project.services.get(name).map(|_| project.ports(name));
@@ -244,7 +247,8 @@ impl<'a> Release<'a> {
         tcp.map(|(_, port)| port).collect()
     }
 
-    /// The ports at which a container listens. If its sockets cannot be seen, they are those that its instance has shown.
+    /// Returns the ports that a container listens on. If its sockets are not visible, uses the
+    /// ports known for its instance.
     pub(super) fn open_ports(
         &self,
         container: &LocalContainer,
@@ -267,7 +271,8 @@ impl<'a> Release<'a> {
             .collect()
     }
 
-    /// Whether the user or the image has said how to check a container. A label of the override file says nothing.
+    /// Whether the user or the image defines a health check. A check label that sidecar's override
+    /// file added does not count.
     pub(super) fn has_own_check(&self, container: &LocalContainer) -> bool {
         let guesses = self.plan.placement.guesses.get(&container.service);
         let is_labelled =
@@ -283,7 +288,7 @@ impl<'a> Release<'a> {
         self.plan.containers_of(name)
     }
 
-    /// The instance that a container was at the beginning of the run.
+    /// The container's catalog instance at the start of the run.
     pub fn instance(&self, container: &LocalContainer) -> Option<&'a Instance> {
         let mut instances = self.plan.cluster.instances.iter();
         instances.find(|instance| instance.id == container.id && !instance.is_gone())

@@ -29,7 +29,7 @@ impl ComposeService {
         monitor.and_then(parse_duration).unwrap_or(MONITOR)
     }
 
-    /// Time that its open calls may take.
+    /// How long the service's open calls may take to finish (`stop_grace_period`).
     pub(crate) fn grace_period(&self) -> Duration {
         let period = self.stop_grace_period.as_deref();
         period.and_then(parse_duration).unwrap_or(GRACE_PERIOD)
@@ -52,7 +52,7 @@ impl ComposeService {
         self.deploy.update_config.failure_action == FailureAction::Rollback
     }
 
-    /// Whether it publishes a port, or a range, that has no room for so many containers.
+    /// Whether a published host port or port range is too small for this many containers.
     pub(super) fn lacks_ports_for(&self, containers: usize) -> bool {
         self.ports.iter().any(|port| {
             let published = port.published.as_str();
@@ -65,7 +65,7 @@ impl ComposeService {
         self.lacks_ports_for(2)
     }
 
-    /// The reason why its new containers cannot run beside so many old ones.
+    /// Returns the reason, if any, why new containers cannot run alongside `old` existing ones.
     pub(super) fn obstacle(&self, old: usize) -> Option<&'static str> {
         let has_fixed_address = self
             .networks

@@ -1,10 +1,11 @@
-//! Snapshots of containers that Compose is about to remove, by which they can return.
+//! Snapshots of containers that Compose is about to remove, for restoring them in a rollback.
 //!
-//! Compose cannot leave an old container beside a new one with the same `container_name`, and `up` would start both. A snapshot
-//! is an image of the container's files, with its settings in a label. It is in the engine, so it outlasts a killed command.
+//! Compose cannot keep an old container alongside a new one with the same `container_name`, and
+//! `up` would start both. A snapshot is an image of the container's files, with its settings in a
+//! label. It is stored in Docker, so it survives a killed command.
 //!
-//! It builds on the container's image. The containerd image store drops that when a build takes its last name, so there the image
-//! of each container gets a name of its own.
+//! A snapshot is layered on the container's image. The containerd image store deletes that image
+//! when a build takes its last tag, so there each container's image gets an extra tag.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -20,17 +21,17 @@ use crate::{
     project::{LocalContainer, MountSource},
 };
 
-/// Beginning of the names of the images.
+/// Name prefix of snapshot images.
 const REPOSITORY: &str = "sidecar-previous";
-/// Repository of the names that keep images. The tag is the ID of a container.
+/// Repository of the tags that protect images from deletion. Each tag is a container ID.
 const KEPT: &str = "sidecar-in-use";
 
-/// A container as it was.
+/// A saved container: an image of its files, and its settings.
 #[derive(Debug, Clone, Default)]
 pub struct Snapshot {
     pub(crate) container: LocalContainer,
     pub(crate) image: String,
-    /// The engine's whole description, from which the settings are copied.
+    /// The full `docker inspect` output, from which the settings are copied.
     pub(crate) description: Value,
 }
 
@@ -50,7 +51,7 @@ pub(super) async fn list(docker: &DockerClient, project: &str) -> Result<Vec<Sna
     Ok(snapshots)
 }
 
-/// Keeps the images of a project's containers where the engine would not.
+/// Tags the images of a project's containers, so that the containerd store does not delete them.
 pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Error> {
     let what = "cannot tag the images of the running containers for a rollback";
     if !docker.info().await.context(what)?.has_containerd_store() {
@@ -59,7 +60,7 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Err
     let containers = engine::containers(docker, project).await?;
     for container in containers.iter().filter(|container| !container.is_stand_in) {
         match docker.tag(&container.image_id, KEPT, &container.id).await {
-            // It is lost already, which matters only for a snapshot.
+            // The image is already gone, which only matters if a snapshot is needed.
             Err(EngineError::NotFound { .. }) => {}
             tagged => tagged.context(what)?,
         }
@@ -67,7 +68,8 @@ pub async fn keep_images(docker: &DockerClient, project: &str) -> Result<(), Err
     Ok(())
 }
 
-/// Ends that for the removed containers of all projects, unless they have a snapshot.
+/// Removes the tags that [`keep_images`] added for containers that no longer exist, in all
+/// projects, unless they have a snapshot.
 pub async fn release_images(docker: &DockerClient) -> Result<(), Error> {
     let what = "cannot untag the images of removed containers";
     let pattern = format!("{REPOSITORY}/*");
@@ -115,7 +117,8 @@ impl Snapshot {
         Ok(snapshot)
     }
 
-    /// The same settings with the image of the container, and so without the files that it has written.
+    /// Returns a snapshot that uses the container's original image, without the files that it
+    /// wrote.
     pub(super) fn without_files(&self) -> Self {
         Self {
             image: self.container.image_id.clone(),
@@ -142,7 +145,8 @@ impl Snapshot {
         Ok(short_id(&id).to_owned())
     }
 
-    /// Its mounts, with the anonymous volumes for data by their IDs. The engine would create empty ones.
+    /// Returns the container's mounts, naming anonymous data volumes by ID. Otherwise Docker would
+    /// create empty ones.
     fn mounts(&self) -> Vec<Value> {
         let mut mounts = self.description["HostConfig"]["Mounts"]
             .as_array()
@@ -162,7 +166,8 @@ impl Snapshot {
         mounts
     }
 
-    /// The request that creates the container, and its other networks: engines before 25 accept only one there.
+    /// Returns the body of the create request, and the additional networks to connect afterwards:
+    /// Docker before 25 accepts only one network at creation.
     fn settings(&self, returned: &BTreeMap<String, String>) -> (Value, Vec<(String, Value)>) {
         let described = &self.description;
         let short_id = self.container.id.as_str();
@@ -173,14 +178,16 @@ impl Snapshot {
         let mut settings = described["Config"].clone();
         settings["HostConfig"] = sys::json::decode(&host_settings).unwrap_or_default();
         settings["HostConfig"]["Mounts"] = self.mounts().into();
-        // A stand-in writes no file, and the next override file repeats the name of its image.
+        // A stand-in keeps its original image: it writes no files, and the next override file uses
+        // that image name.
         if !self.container.is_stand_in {
             settings["Image"] = json!(self.image);
         }
         settings["Labels"][SNAPSHOT] = json!("");
         let mode = settings["HostConfig"]["NetworkMode"].as_str();
         let mode = mode.unwrap_or_default().to_owned();
-        // The engine has filled these in, and rejects them from a container that joins another.
+        // Docker filled in these fields, but rejects them for a container that joins another's
+        // network.
         if settings["Hostname"] == short_id || mode.starts_with("container:") {
             settings["Hostname"] = Value::Null;
         }

@@ -1,16 +1,17 @@
-//! The stage that `sidecar up` asks of one host at a time. Pure.
+//! Restricts a host's steps to the stage that `sidecar up` requested. Does no I/O.
 
 use super::release::{Release, Step};
 use crate::options::{Stage, StageKind};
 
 impl<'a> Release<'a> {
-    /// The local service to which a service of the override file belongs: itself, or that of an ingress.
+    /// Returns the local service that an entry of the override file belongs to: the entry itself,
+    /// or the service behind an ingress.
     pub fn owner(&self, name: &str) -> Option<&'a str> {
         let mut here = self.plan.local.iter().chain(&self.plan.tools).copied();
         here.find(|owner| *owner == name || self.plan.ingress_of(owner) == name)
     }
 
-    /// Leaves those steps of a service that belong to the stage.
+    /// Keeps only those steps of a service that belong to the stage.
     pub(super) fn restrict(&self, stage: &Stage, name: &'a str, steps: &mut Vec<Step<'a>>) {
         let Some(owner) = self.owner(name) else {
             // Callers need their stand-ins from the first stage on.
@@ -22,7 +23,8 @@ impl<'a> Release<'a> {
             StageKind::Remove => {
                 steps.retain(|step| matches!(step, Step::Replace(_) | Step::Remove { .. }));
             }
-            // A container that has ended since its start must not start again.
+            // Only check: a container that exited after the `Start` stage must not be started
+            // again.
             StageKind::Check if is_subject(name) => *steps = vec![Step::Check(vec![name])],
             StageKind::Check => steps.clear(),
             StageKind::Start | StageKind::Release => {
@@ -31,7 +33,8 @@ impl<'a> Release<'a> {
         }
     }
 
-    /// Leaves the orphans that make room for a service of the stage, or all in the last stage.
+    /// Keeps only the orphan removals that make room for a service of this stage. The last stage
+    /// keeps all.
     pub(super) fn restrict_orphans(
         &self,
         stage: &Stage,

@@ -1,7 +1,8 @@
-//! The steps that bring the containers of this host to a release. Pure.
+//! Plans the steps that bring this host's containers to a release. Does no I/O.
 //!
-//! If no service changes, a job that has succeeded runs again only if it mounts files of the host, or if data has got
-//! another home. A container that ends by itself and is no job starts again in each run, as with `up`.
+//! If no service changes, a successful job runs again only if it has bind mounts, or if some data
+//! moved to a new home. A container that exits on its own and is not a job is started again in each
+//! run, as with `up`.
 
 use std::collections::BTreeMap;
 
@@ -66,7 +67,8 @@ impl<'a> Release<'a> {
         [first, steps, last].concat()
     }
 
-    /// Compose restarts a service with a dependency that has `restart: true`. Companions change together.
+    /// Marks more containers as outdated: dependents with `restart: true`, which Compose restarts
+    /// with their dependency, and companions, which are replaced together.
     fn add_dependents(&self, changes: &mut Changes) {
         let is_changed = |name: &'a str, changes: &Changes| {
             self.containers(name)
@@ -86,7 +88,8 @@ impl<'a> Release<'a> {
                     || self.changed_ingress(name, changes).is_some()
                 {
                     let services = self.with_companions(name, changes);
-                    // Otherwise a current container of the service itself stays.
+                    // A service without companions or a restarting dependency keeps its up-to-date
+                    // containers.
                     if restarts || services.len() > 1 {
                         let containers =
                             services.into_iter().flat_map(|name| self.containers(name));
@@ -120,7 +123,8 @@ impl<'a> Release<'a> {
         mounts_files || !self.containers(job).any(has_succeeded)
     }
 
-    /// The time at which data of the project last came to another host. It may be an older backup.
+    /// When any of the project's data last moved to another host. That data may have come from an
+    /// older backup.
     fn last_change_of_home(&self) -> Option<Timestamp> {
         let homes = self.plan.names().filter_map(|name| self.plan.home(name));
         let changed = homes
@@ -131,7 +135,8 @@ impl<'a> Release<'a> {
     fn steps_of(&self, name: &'a str, changes: &Changes) -> Vec<Step<'a>> {
         let (containers, wanted) = (self.containers(name), self.replicas(name));
         let is_outdated = |container: &LocalContainer| changes.outdated.contains(&container.id);
-        // Such as a failed migration between two restarts. Its successor may exit, unlike that of a container that has worked.
+        // For example, a failed migration that keeps restarting. Unlike the successor of a working
+        // container, its successor may exit.
         let never_worked = self.plan.project.may_end(name)
             && changes
                 .record
@@ -203,7 +208,7 @@ impl<'a> Release<'a> {
             .containers(name)
             .filter(|container| container.is_up() && changes.outdated.contains(&container.id));
         let reason = match (service.order(), service.obstacle(old.count())) {
-            // Only Compose's own replacement passes such a volume on.
+            // Only Compose's own recreation passes an anonymous volume on to the new container.
             _ if self.is_stateful(name) && self.has_anonymous_volume(name) => "it is stateful",
             (Order::StopFirst, _) => "its update_config has `order: stop-first`",
             (Order::Unstated, _) if service.is_stateful() => "it is stateful",
@@ -219,7 +224,7 @@ impl<'a> Release<'a> {
             _ if !self.has_port(name, changes) => {
                 "it has no port, and may be a scheduler that must not run twice"
             }
-            // The label asks for a start beside the old containers, as `start-first` does.
+            // The ingress label implies `order: start-first`.
             _ if self.ingress(name).is_some() => return Strategy::StartFirst,
             _ if changes.has_neighbours(name) => return Strategy::ViaTemporary,
             _ => return Strategy::StartFirst,
@@ -227,7 +232,8 @@ impl<'a> Release<'a> {
         Strategy::StopFirst(reason)
     }
 
-    /// Whether the file shows a port of a service, or its program listens. The image's `EXPOSE` may be that of a sibling.
+    /// Whether the Compose file declares a port for the service, or its process listens on one.
+    /// `EXPOSE` is ignored, as it may be meant for another service with the same image.
     pub(super) fn has_port(&self, name: &str, changes: &Changes) -> bool {
         let listens = |container: &LocalContainer| {
             !self
@@ -246,7 +252,8 @@ impl<'a> Release<'a> {
         Some(ingress)
     }
 
-    /// The same if it takes the ports from the service, gives them back, or gets others. Then both share their rollback.
+    /// Returns the service's ingress if it takes over the published ports, hands them back, or is
+    /// itself outdated. The two are then rolled back together.
     fn changed_ingress(&self, name: &str, changes: &Changes) -> Option<&'a str> {
         let ingress = self.ingress(name)?;
         let is_wanted = self.replicas(ingress) > 0;
@@ -276,7 +283,8 @@ impl<'a> Release<'a> {
         services
     }
 
-    /// The steps before all others, and those after them. A renamed service needs the port or the data of its orphan.
+    /// Returns the orphan steps that run before and after all other steps. An orphan stops first if
+    /// a renamed service may need its port or data.
     fn orphan_removals(&self, changes: &Changes) -> (Vec<Step<'a>>, Vec<Step<'a>>) {
         let (mut first, mut last) = (Vec::new(), Vec::new());
         for orphan in self.orphans().filter(|_| changes.options.remove_orphans) {

@@ -16,7 +16,7 @@ use crate::stand_in::FORWARDER_COMMAND;
 pub struct Forwarder<'a> {
     pub(crate) service: &'a str,
     pub(crate) network: &'a str,
-    /// The address that it is meant to get, which also makes its name unique.
+    /// The IP address that the forwarder should get, which also makes its name unique.
     pub(crate) address: IpAddr,
     /// The addresses of the service's containers in that network.
     pub(crate) targets: &'a [IpAddr],
@@ -24,7 +24,7 @@ pub struct Forwarder<'a> {
 }
 
 impl Forwarder<'_> {
-    /// Returns the ID of its container.
+    /// Starts the forwarder, and returns its container ID.
     pub(crate) async fn start(
         &self,
         docker: &DockerClient,

@@ -1,4 +1,4 @@
-//! The images of stand-ins and forwarders, made of this very program.
+//! Creates the images of stand-ins and forwarders from the running sidecar binary.
 //!
 //! The image has no `build`. Compose would then accept `up --pull always`, but `build --no-cache` would recreate all
 //! stand-ins under their callers.
@@ -13,26 +13,29 @@ use crate::{
     programs::process::{CommandLine, TIMEOUT, run},
 };
 
-/// The image of new containers. No registry has it, and Compose's error quotes only its name: so that names the remedies, for
-/// `up --pull always` and after a prune.
+/// The image of new stand-ins. It is in no registry, and Compose's error only quotes the image
+/// name, so the name itself states the fixes for `up --pull always` and for a pruned image.
 ///
-/// A new image of an existing name would make Compose recreate the stand-ins. So an upgrade keeps the image, and a program with
-/// new behaviour needs another name. That of 0.4.0 is `sidecar-stand-in:1`, and that of 0.5.0 lacks the number.
+/// A new image under an existing name would make Compose recreate the stand-ins. So an upgrade
+/// keeps the image, and a binary with new behaviour needs a new name. Version 0.4.0 uses
+/// `sidecar-stand-in:1`, and 0.5.0 uses this name without the number.
 pub const NAME: &str = "sidecar-stand-in-never-pull:made-by-sidecar-compose-2";
-/// The image of forwarders. That of stand-ins may have a program without their command.
+/// The image of forwarders. The stand-in image may contain an older binary without the forwarder
+/// command.
 pub(crate) const FORWARDER_NAME: &str = "sidecar-forwarder:1";
-/// Path of the program in both.
+/// Path of the sidecar binary in the stand-in and forwarder images.
 pub(crate) const PROGRAM: &str = "/sidecar";
 const TAR_BLOCK_BYTES: usize = 512;
 
-/// Makes the image of stand-ins, unless the engine has it.
+/// Creates the stand-in image, unless it exists.
 pub async fn provide(docker: &DockerClient) -> Result<(), Error> {
     provide_as(docker, NAME).await
 }
 
-/// Makes an image with this name, unless the engine has it.
+/// Creates an image with this name, unless it exists.
 ///
-/// The engine stores a name durably, but not the files. So the image gets its name only when these are on the disk.
+/// Docker syncs a tag to disk, but not the image's files. So the image is tagged only after the
+/// files are synced.
 pub(crate) async fn provide_as(docker: &DockerClient, name: &str) -> Result<(), Error> {
     if docker.image(name).await.is_ok() {
         return Ok(());
@@ -45,7 +48,8 @@ pub(crate) async fn provide_as(docker: &DockerClient, name: &str) -> Result<(), 
     within(TIMEOUT, import)
         .await
         .map_err(|error| fail(cause_of(&error)))?;
-    // Only root could find the engine's file systems. An unrelated one may hang, so this is a process, and may fail.
+    // Only root could find Docker's file systems, so sync all of them. An unrelated one may hang,
+    // so use a child process and ignore failure.
     let _ = run(&CommandLine::new(&["sync"]), &[]).await;
     within(TIMEOUT, finish(docker, &draft, name))
         .await
@@ -53,7 +57,8 @@ pub(crate) async fn provide_as(docker: &DockerClient, name: &str) -> Result<(), 
 }
 
 async fn finish(docker: &DockerClient, draft: &str, name: &str) -> Result<(), EngineError> {
-    // The command of another project may have been faster, and have containers of its image by now.
+    // Another project's deploy may have created the image first, and may already run containers
+    // from it.
     if docker.image(name).await.is_err() {
         let (repository, tag) = name.split_once(':').unwrap_or_default();
         docker.tag(draft, repository, tag).await?;
@@ -63,10 +68,11 @@ async fn finish(docker: &DockerClient, draft: &str, name: &str) -> Result<(), En
 
 fn archive(draft: &str) -> io::Result<Vec<u8>> {
     let mut archive = Vec::new();
-    // The engine would reuse the files of an equal archive, which a power failure may have truncated.
+    // Make the archive unique. Docker would reuse the files of an identical one, which a power
+    // failure may have truncated.
     append(&mut archive, "draft", draft.as_bytes());
     append(&mut archive, &PROGRAM[1..], &fs::read("/proc/self/exe")?);
-    // The program of `cargo install` is not static.
+    // Include the shared libraries: a binary from `cargo install` is dynamically linked.
     let mappings = fs::read_to_string("/proc/self/maps")?;
     let paths = mappings
         .lines()
@@ -88,9 +94,10 @@ fn archive(draft: &str) -> io::Result<Vec<u8>> {
     Ok(archive)
 }
 
-/// Appends an executable file of root, in the original format of tar.
+/// Appends a root-owned executable file, in the original (V7) tar format.
 fn append(archive: &mut Vec<u8>, path: &str, content: &[u8]) {
-    // Name, mode, user, group, length and time; then the sum of the header's bytes, in which that field counts as blanks.
+    // Header fields: name, mode, uid, gid, size and mtime. The checksum follows, computed with its
+    // own field as spaces.
     let fields = format!(
         "{path:\0<100.100}{:07o}\0{zero:07}\0{zero:07}\0{:011o}\0{zero:011}\0",
         0o755,

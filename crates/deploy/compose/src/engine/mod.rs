@@ -1,4 +1,5 @@
-//! What this host's engine has of a project: containers, networks, volumes, the stored placement and the image of stand-ins.
+//! A project's resources in this host's Docker daemon: containers, networks, volumes, the stored
+//! placement and the stand-in image.
 
 pub mod forwarder;
 pub mod image;
@@ -30,7 +31,7 @@ pub fn docker() -> DockerClient {
     DockerClient::of_command_line(TIMEOUT)
 }
 
-/// The label that Compose gives to all things of a project, with its value.
+/// Returns the `NAME=value` label that Compose puts on all resources of a project.
 pub fn project_label(project: &str) -> String {
     format!("{PROJECT}={project}")
 }
@@ -48,7 +49,7 @@ pub async fn containers(
     containers_with_label(docker, project, SERVICE).await
 }
 
-/// `label` is `NAME` or `NAME=value`.
+/// Lists a project's containers that have `label`, given as `NAME` or `NAME=value`.
 pub(crate) async fn containers_with_label(
     docker: &DockerClient,
     project: &str,
@@ -76,9 +77,10 @@ pub(crate) async fn containers_with_mounts(
     Ok(described.iter().map(local).collect())
 }
 
-/// Fails if `docker` leads to another engine than the one with this identity, which the agent watches.
+/// Fails if `docker` connects to a different daemon than the one that the agent watches, given by
+/// `identity`.
 pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Result<(), Error> {
-    // The other requests report an engine that is away.
+    // If the daemon is unreachable, later requests report that.
     let own = docker.info().await.unwrap_or_default().identity();
     if own
         .iter()
@@ -106,7 +108,7 @@ pub async fn require_engine(docker: &DockerClient, identity: &[String]) -> Resul
 /// Adds the subnets of the external networks in which a service has a fixed address.
 pub async fn describe_networks(docker: &DockerClient, project: &mut Project) {
     for key in project.undescribed_networks() {
-        // `up` reports a missing network.
+        // Ignore a missing network; `docker compose up` reports it.
         if let Some(network) = project.networks.get_mut(&key)
             && let Ok(described) = docker.network(&network.name).await
         {
@@ -115,7 +117,7 @@ pub async fn describe_networks(docker: &DockerClient, project: &mut Project) {
     }
 }
 
-/// Returns the path at which the engine finds the agent's directory for stand-ins.
+/// Returns the host path of the agent's stand-in directory, as the Docker daemon sees it.
 pub async fn host_path(
     docker: &DockerClient,
     directory: &StandInDirectory,
@@ -124,7 +126,8 @@ pub async fn host_path(
         Some(id) => describe_all(docker, &[Filter::Id(id)]).await?.pop(),
         None => None,
     };
-    // An engine that does not know the agent's container runs in it too.
+    // If the daemon does not know the agent's container, it runs inside that container too, and
+    // sees the same path.
     let Some(agent) = agent else {
         return Ok(directory.path.clone());
     };
@@ -161,7 +164,8 @@ pub async fn describe_all(
     described.context("cannot list the containers")
 }
 
-/// Runs the `pre_stop` hooks of a service. Failures are ignored: an old container may lack the program of a new hook.
+/// Runs a service's `pre_stop` hooks. Failures are ignored, since an old container may lack the
+/// binary of a new hook.
 pub async fn run_stop_hooks(
     docker: &DockerClient,
     container: &LocalContainer,

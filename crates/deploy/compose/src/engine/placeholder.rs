@@ -1,4 +1,5 @@
-//! A container that occupies an address. It ends with its input, so a killed command leaves none behind.
+//! A container that reserves an IP address. It exits when its stdin closes, so a killed command
+//! leaves none behind.
 
 use sys::programs::program_output::{complaint, piped};
 use tokio::{
@@ -15,12 +16,12 @@ const ID_BYTES_MAX: u64 = 128;
 #[derive(Debug)]
 pub struct Placeholder {
     pub(crate) id: String,
-    /// `docker run`, which passes the input on.
+    /// The `docker run` process, which forwards stdin to the container.
     client: Child,
 }
 
 impl Placeholder {
-    /// Returns when the container runs.
+    /// Starts a placeholder in `network`, and waits until it runs.
     pub(crate) async fn start(network: &str) -> Result<Self, String> {
         let mut command = piped(&[
             "docker",
@@ -37,7 +38,7 @@ impl Placeholder {
             image::PROGRAM,
             PLACEHOLDER_COMMAND,
         ]);
-        // The rollback after Ctrl-C needs it too.
+        // Shield the placeholder from Ctrl-C, because the rollback still needs it.
         command.process_group(0);
         let started = async {
             let mut client = command.spawn()?;
@@ -59,9 +60,9 @@ impl Placeholder {
         }
     }
 
-    /// Returns when the engine has removed the container.
+    /// Stops the placeholder, and waits until Docker has removed it.
     pub(crate) async fn end(mut self) {
-        // The wait closes the input. After a failure, the container still ends with that.
+        // `wait` closes stdin, so the container exits even if the wait fails.
         let _ = timeout(TIMEOUT, self.client.wait()).await;
     }
 }

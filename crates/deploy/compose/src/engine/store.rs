@@ -1,5 +1,5 @@
-//! The copy of a host's placement in the engine, which outlives the project's directory. `discovery::docker::choice` has the
-//! format.
+//! Stores a host's placement in Docker volume labels, so that it outlives the project directory.
+//! `discovery::docker::choice` defines the format.
 //!
 //! Storing a placement changes no container.
 
@@ -47,7 +47,8 @@ impl Store {
         self.latest.is_none()
     }
 
-    /// Returns the stored placement. One of a later version is an error, so that it is never replaced.
+    /// Returns the stored placement. A newer format version is an error, so that it is never
+    /// overwritten.
     pub fn placement(&self) -> Result<Option<Placement>, Error> {
         let Some(StoredChoice { head, body }) = &self.latest else {
             return Ok(None);
@@ -127,7 +128,7 @@ impl Store {
         self.replace(&placement.project, body).await
     }
 
-    /// The new volume exists before the old ones go.
+    /// Stores `body` in a new volume, and only then removes the old volumes.
     pub(crate) async fn replace(&self, project: &str, body: ChoiceBody) -> Result<(), Error> {
         let body = Some(body);
         let number = match &self.latest {
@@ -152,7 +153,7 @@ impl Store {
         self.clear().await
     }
 
-    /// Removes the volumes that existed when it was opened.
+    /// Removes the volumes that existed when the store was opened.
     pub async fn clear(&self) -> Result<(), Error> {
         for volume in &self.volumes {
             within(TIMEOUT, self.docker.remove_volume(volume))
@@ -199,7 +200,7 @@ fn body(plan: &Plan<'_>, first_file: &Path) -> ChoiceBody {
     body
 }
 
-/// What other hosts learn of the data of this one, with an entry for each mount.
+/// Lists this host's data for other hosts to see, with one entry per mount.
 pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
     let present = placement.records.iter().filter(|record| !record.is_former);
     let services = present.map(|record| {
@@ -223,10 +224,11 @@ pub(crate) fn data_services(placement: &Placement) -> Vec<DataService> {
     services.collect()
 }
 
-/// Returns the placement of the last call. Pure.
+/// Returns the placement of the previous run. Does no I/O.
 ///
-/// The engine has the latest one, while a file may be that of an earlier release directory, or copied from another host.
-/// Version 0.4.0 writes only the file. If that is gone, its containers may still show the placement.
+/// The one stored in Docker is preferred, since the file may come from an earlier release directory
+/// or another host. Version 0.4.0 writes only the file. If the file is gone, the containers may
+/// still show the placement.
 pub fn last_placement(
     in_file: Option<Placement>,
     stored: Option<Placement>,
@@ -245,7 +247,8 @@ pub fn last_placement(
     Some(placement)
 }
 
-/// Containers show a placement only if all of them were created with its file.
+/// Infers the placement from the containers, but only if all of them were created with the override
+/// file.
 fn of_containers(project: &Project, containers: &[LocalContainer]) -> Option<Placement> {
     if containers.is_empty() || containers.iter().any(LocalContainer::is_unmanaged) {
         return None;

@@ -30,7 +30,8 @@ use crate::{
 /// Path of a volume in the container through which it is read.
 const MOUNT: &str = "/volume";
 
-/// Gives a project its scan. Returns a warning for each volume that cannot be read, and so counts as filled.
+/// Fills in `project.scan`. Returns a warning for each unreadable volume, which is assumed to have
+/// data.
 pub async fn find_data(
     docker: &DockerClient,
     project: &mut Project,
@@ -53,7 +54,8 @@ pub async fn find_data(
     for source in sources(project, chosen, previous, &records) {
         match &source {
             MountSource::Path(_) => scan_path(project, source, &records, &mut scan),
-            // A scan takes a container, so it is not spent on a volume that stays where it is.
+            // Scanning a volume needs a temporary container, so skip volumes whose mounts do not
+            // change.
             _ if stays(project, &source, containers) => {
                 scan.contents.push((source, Files::Data.into()));
             }
@@ -66,7 +68,8 @@ pub async fn find_data(
     Ok(warnings)
 }
 
-/// The mount sources that the data rule may ask about: first the present ones, then those of the file. Pure.
+/// Lists the mount sources that the data rule may check: first the current ones, then those in the
+/// Compose file.
 pub(crate) fn sources(
     project: &Project,
     chosen: &BTreeSet<String>,
@@ -118,7 +121,7 @@ fn log_directories(project: &Project, records: &[MountRecord]) -> Vec<MountSourc
         .collect()
 }
 
-/// Whether containers have run on a mount source, and all of them keep it.
+/// Whether existing containers use a mount source, and all of their successors will keep it.
 fn stays(project: &Project, source: &MountSource, containers: &[LocalContainer]) -> bool {
     let mut records = plan::records(None, containers);
     records.retain(|record| record.source == *source);
@@ -151,7 +154,7 @@ async fn foreign_mounts(
     if paths.is_empty() {
         return foreign_mounts;
     }
-    // Trouble with the containers of others must not stop this project.
+    // A failure to inspect other projects' containers must not block this project.
     for other in engine::containers_with_mounts(docker, &paths)
         .await
         .unwrap_or_default()
@@ -168,8 +171,8 @@ async fn foreign_mounts(
     foreign_mounts
 }
 
-/// Names the containers of the projects that may be this one under an earlier name: they have most
-/// of its services, and it has most of theirs.
+/// Names the containers of projects that may be this project under an earlier name, because the two
+/// have most services in common.
 async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<String> {
     let mut containers = engine::list_all(docker).await.unwrap_or_default();
     containers.retain(|container| container.label(STAND_IN).is_none());
@@ -192,8 +195,9 @@ async fn similar_containers(docker: &DockerClient, project: &Project) -> Vec<Str
         .collect()
 }
 
-/// A next mount source that lacks a written file of this one counts as empty, whatever a checkout has put there. Its own entry comes
-/// later, and so is never read.
+/// Scans a bind source. If the source that will replace it lacks a file that was written here, that
+/// source is recorded as empty, whatever a checkout put there. This entry comes first, so it
+/// overrides that source's own scan.
 fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], scan: &mut Scan) {
     let MountSource::Path(path) = &source else {
         return;
@@ -223,7 +227,8 @@ fn scan_path(project: &Project, source: MountSource, records: &[MountRecord], sc
     scan.contents.push((source, contents));
 }
 
-/// If it `seeks_spares`, it also scans the project's volumes that the file no longer has.
+/// Scans the `wanted` volumes. With `seeks_spares`, also scans project volumes that are no longer
+/// in the Compose file.
 async fn scan_volumes(
     docker: &DockerClient,
     project: &str,
@@ -271,7 +276,7 @@ async fn scan_volumes(
     Ok(warnings)
 }
 
-/// The time at which a volume was filled. A user who cannot open its files learns only that of its creation.
+/// Returns when a volume was filled, or its creation time if this user cannot read its files.
 async fn time_of_volume(docker: &DockerClient, name: &str) -> Option<Timestamp> {
     let volume = docker.volume(name).await.ok()?;
     let created = volume.created_at.filter(|time| !time.is_empty())?;
@@ -289,8 +294,8 @@ async fn volume_has_data(docker: &DockerClient, volume: &str) -> Result<bool, St
     .await
 }
 
-/// Whether an existing mount source has files at a relative path. Only root can open the engine's
-/// files, but every user of the engine can copy from a container.
+/// Whether an existing mount source has files at a relative path. Reads through a temporary
+/// container, since only root can open Docker's files directly.
 pub(crate) async fn has_files_in(
     docker: &DockerClient,
     source: &MountSource,
@@ -331,13 +336,13 @@ pub async fn has_own_files(
 
 /// What happens to the volumes of a temporary container.
 enum Volumes {
-    /// It mounts a user's volume, which may be anonymous.
+    /// Keeps the volumes, since the container mounts a user's volume, which may be anonymous.
     Keep,
-    /// It has only those that its image declares.
+    /// Removes the anonymous volumes, which all come from the image.
     RemoveAnonymous,
 }
 
-/// Reads a path of a container that never starts.
+/// Whether `path` has files in a temporary container, which is created but never started.
 async fn has_files_at(
     docker: &DockerClient,
     settings: Value,
@@ -348,7 +353,7 @@ async fn has_files_at(
     let id = within(TIMEOUT, docker.create("", settings))
         .await
         .map_err(cause)?;
-    // The copy ends at the first file.
+    // Stop reading the archive at the first file.
     let copy = async {
         let archive = match docker.archive(&id, path).await {
             Err(EngineError::NotFound { .. }) => return Ok(false),

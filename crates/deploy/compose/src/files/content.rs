@@ -1,4 +1,4 @@
-//! A file or a symbolic link, known by the ID that Git gives it.
+//! Identifies a file or symbolic link by its Git blob ID and mode.
 
 use std::{
     fs::{self, File, Permissions},
@@ -30,7 +30,7 @@ pub struct Content {
 }
 
 impl Content {
-    /// Returns `None` if there is no file or link.
+    /// Hashes the file or symlink at `path`. Returns `None` if there is neither.
     pub fn of(path: &Path) -> io::Result<Option<Self>> {
         let metadata = match path.symlink_metadata() {
             Ok(metadata) if metadata.is_file() || metadata.is_symlink() => metadata,
@@ -60,7 +60,7 @@ pub(super) fn is_absence(error: &io::Error) -> bool {
     matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory)
 }
 
-/// The bytes of a file, or the target of a link.
+/// Opens a file for reading. For a symlink, the reader yields the link's target path.
 pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     Ok(match fs::read_link(path) {
         Ok(target) => Box::new(io::Cursor::new(target.into_os_string().into_vec())),
@@ -69,7 +69,7 @@ pub fn open(path: &Path) -> io::Result<Box<dyn Read>> {
 }
 
 pub fn add_to_hash(hash: &mut Context, mut source: impl Read) -> io::Result<()> {
-    // Most files are small, and the buffer is cleared for each.
+    // Keep the buffer small: it is zeroed for every file, and most files are small.
     let mut buffer = [0; 16 << 10];
     loop {
         match source.read(&mut buffer)? {
@@ -79,7 +79,8 @@ pub fn add_to_hash(hash: &mut Context, mut source: impl Read) -> io::Result<()> 
     }
 }
 
-/// Creates a directory and those above it. Containers of any user can read them, whatever the umask is.
+/// Creates a directory and its parents with mode 0755, regardless of the umask, so that containers
+/// of any user can read them.
 pub fn make_directory(path: &Path) -> io::Result<()> {
     let Some(parent) = path.parent().filter(|_| !path.is_dir()) else {
         return Ok(());
@@ -100,13 +101,13 @@ pub fn make_private_directory(path: &Path) -> io::Result<()> {
 
 pub(super) fn copy_owner(model: &Path, path: &Path) {
     if let Ok(model) = model.metadata() {
-        // Only root can do this, and only root needs it.
+        // Ignore failure: only root can change the owner, and only root needs to.
         let _ = lchown(path, Some(model.uid()), Some(model.gid()));
     }
 }
 
-/// An ID by which two machines compare a file; empty if there is none, and `None` if it is unreadable. For a large file, the size
-/// has to do.
+/// Returns an ID for comparing a file between machines: its blob ID, or just its size if it is
+/// large. The ID is empty for a missing file, and `None` for an unreadable one.
 pub fn quick_id(path: &Path) -> Option<String> {
     match path.metadata() {
         Ok(file) if file.len() > HASHED_BYTES_MAX => Some(file.len().to_string()),

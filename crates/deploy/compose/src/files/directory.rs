@@ -1,7 +1,8 @@
-//! The project's directory on a host, and the record of what `sidecar up` has put there.
+//! The project's directory on a host, and the record of what `sidecar up` uploaded to it.
 //!
-//! A mounted file changes at the deploy of its service, and changes back with a rollback. Both contents are stored until the service
-//! has passed, and each change is recorded before it is made. So any later deploy can finish or undo it.
+//! A mounted file is updated when its service is deployed, and reverted in a rollback. Both
+//! versions are stored until the service passes its checks, and each change is recorded before it
+//! is made. So any later deploy can finish or undo it.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -33,9 +34,9 @@ const FILE: StateFile = StateFile {
     kind: Kind::Secret,
     loss: "`sidecar up` no longer replaces files that are not in Git",
 };
-/// Has the contents of unfinished changes, by their IDs.
+/// Subdirectory with the file contents of unfinished changes, named by blob ID.
 const CONTENTS: &str = "contents";
-/// Has the files of the host that `include` has replaced.
+/// Subdirectory with backups of the host's files that `include` replaced.
 pub(super) const BACKUPS: &str = "replaced";
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -45,14 +46,14 @@ pub struct Record {
     pub history: History,
     pub(super) changes: Vec<Change>,
     pub copies: Vec<UnfinishedCopy>,
-    /// By volume or directory: the state in which a move left such a copy.
+    /// The state in which a move left each unfinished copy, by volume or directory.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) copy_states: BTreeMap<String, CopyState>,
-    /// The fingerprints that version 0.7.0 recorded, also for copies that a container had changed.
-    /// That version deletes every copy listed here, so nothing is added.
+    /// Fingerprints recorded by version 0.7.0, which include copies that a container had changed.
+    /// That version deletes every copy listed here, so new entries are never added.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub(super) fingerprints: BTreeMap<String, String>,
-    /// The answers of Compose that the next deploy may reuse, by the checksums of their questions.
+    /// Cached Compose output that the next deploy may reuse, keyed by a checksum of its inputs.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub compose_answers: BTreeMap<String, String>,
 }
@@ -60,7 +61,8 @@ pub struct Record {
 /// A copy of data, as a failed move left it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyState {
-    /// Any later write changes this, and makes the copy ordinary data.
+    /// A fingerprint of the copy. Any later write changes it, which turns the copy into ordinary
+    /// data.
     pub fingerprint: String,
     /// Whether a container may have written to the copy before the rollback.
     pub is_changed: bool,
@@ -74,17 +76,17 @@ crate::tuple_struct! {
     }
 }
 
-/// `None` stands for a missing file.
+/// A pending change to one file. A content of `None` means that the file does not exist.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(super) struct Change {
     pub(super) path: String,
-    /// The content with which the old containers work.
+    /// The content that the old containers use, which a rollback restores.
     pub(super) before: Option<Content>,
-    /// It differs from that after a killed run.
+    /// The content found on disk, which differs from `before` after a killed run.
     pub(super) found: Option<Content>,
     pub(super) after: Option<Content>,
-    /// The services that mount the file, and have not passed with it.
+    /// The services that mount the file and have not yet passed their checks with the new content.
     pub(super) services: Vec<String>,
     /// The directory that stays even if deleting the file empties it, since a container mounts it. `None` keeps all directories.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -147,21 +149,21 @@ impl Change {
     }
 }
 
-/// The points of a release at which mounted files change.
+/// A point in a deploy at which mounted files are updated.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Event {
     /// New containers are about to start.
     Start,
-    /// The old ones are about to return.
+    /// The old containers are about to be restored.
     Rollback,
-    /// The new ones have passed.
+    /// The new containers have passed their checks.
     Success,
 }
 
 #[derive(Debug, Clone)]
 pub struct Directory {
     pub root: PathBuf,
-    /// Empty if nothing was sent.
+    /// The record of past uploads. Empty if nothing was uploaded yet.
     pub record: Record,
 }
 
@@ -176,7 +178,7 @@ impl Directory {
         })
     }
 
-    /// The nearest directory at or above a path to which a project was sent.
+    /// Opens the nearest directory at or above `path` that `sidecar up` uploaded a project to.
     pub fn around(path: &Path) -> io::Result<Option<Self>> {
         let root = path
             .ancestors()
@@ -189,7 +191,7 @@ impl Directory {
         file.metadata().ok()?.modified().ok()
     }
 
-    /// Writes the record, and drops the contents that it no longer names.
+    /// Writes the record, and deletes stored contents that it no longer refers to.
     pub fn save(&self) -> io::Result<()> {
         self.own_directory()?
             .put(FILE.name, &mut &FILE.encode(&self.record)[..], 0o600)?;
@@ -203,7 +205,8 @@ impl Directory {
         Ok(())
     }
 
-    /// Records that these services run on this host. From now on, their copies are their data.
+    /// Records that these services now run on this host, so their unfinished copies count as real
+    /// data.
     pub fn adopt_copies(&mut self, services: &BTreeSet<String>) -> io::Result<()> {
         let Record {
             copies,
@@ -223,7 +226,7 @@ impl Directory {
         }
     }
 
-    /// Changes the files that these services mount; `None` stands for all.
+    /// Applies `event` to the files that `services` mount, or to all files if it is `None`.
     pub fn follow(&mut self, event: Event, services: Option<&[&str]>) -> io::Result<()> {
         let is_meant =
             |name: &String| services.is_none_or(|services| services.contains(&name.as_str()));
@@ -258,21 +261,22 @@ impl Directory {
         self.save()
     }
 
-    /// Gives files their wanted contents, which `source` finds.
+    /// Writes or deletes files so that they have their wanted contents. `source` locates each
+    /// content.
     pub(super) fn apply(
         &self,
         due: &[(&Change, Option<&Content>)],
         source: &dyn Fn(&str, &Content) -> PathBuf,
     ) -> io::Result<()> {
         let root = Root::new(self.root.clone(), self.record.paths());
-        // A deleted file may be in the way of a directory.
+        // Delete first, since a deleted file may be in the way of a new directory.
         let deleted = due.iter().filter(|(_, wanted)| wanted.is_none());
         for (change, wanted) in deleted
             .clone()
             .chain(due.iter().filter(|(_, wanted)| wanted.is_some()))
         {
             let found = root.content(&change.path)?;
-            // The service or a user may have written to it since the check.
+            // Skip a file that the service or a user has modified since the preflight check.
             if found.as_ref() == *wanted || found.is_some_and(|found| !change.knows(&found.id)) {
                 continue;
             }
@@ -289,7 +293,7 @@ impl Directory {
                 (None, DatabaseUse::None) => root.remove(&change.path)?,
             }
         }
-        // Prisma, for one, takes an empty directory for a broken migration.
+        // Remove emptied directories: Prisma, for example, treats one as a broken migration.
         let emptied = deleted.filter_map(|(change, _)| {
             Some((
                 change.path.rsplit_once('/')?.0,
@@ -325,7 +329,8 @@ impl Directory {
             .put(&path, &mut root::open(source)?, 0o600)
     }
 
-    /// Each content gets a name of its own, so no backup replaces another.
+    /// Backs up a file under a name that includes its blob ID, so that no backup overwrites
+    /// another.
     pub(super) fn back_up(&self, path: &str) -> io::Result<()> {
         let file = self.root.join(path);
         let id = content_of(&file)?.unwrap_or_default().id;

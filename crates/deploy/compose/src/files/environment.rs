@@ -8,7 +8,7 @@ use std::{
 
 use serde::{Deserialize, Serialize};
 
-/// The listed variables. Values may be secrets; `None` stands for an unset variable.
+/// The variables listed in sidecar.yaml. Values may be secrets; `None` means unset.
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Environment(pub BTreeMap<String, Option<String>>);
 

@@ -1,4 +1,4 @@
-//! Questions to Git.
+//! Queries to a Git repository.
 
 use std::{
     env, io,
@@ -14,7 +14,7 @@ const SUBMODULE_MODE: &str = " 160000 ";
 const LFS_POINTER: &[u8] = b"version https://git-lfs.";
 const LFS_POINTER_BYTES: std::ops::Range<u64> = 120..150;
 
-/// Git's own abbreviation depends on the clone.
+/// Fixed length of an abbreviated commit hash. Git's own abbreviation differs between clones.
 const COMMIT_DIGITS: usize = 8;
 
 /// Git sets these for its hooks. They would make it list the files of another directory or repository.
@@ -30,14 +30,14 @@ const NO_GROUP: u32 = 65_534;
 
 fn git(directory: &Path) -> Command {
     let mut git = Command::new("git");
-    // A partial clone would ask its server for each unknown object.
+    // Otherwise a partial clone would fetch each unknown object from its remote.
     git.current_dir(directory).env("GIT_NO_LAZY_FETCH", "1");
     if has_own_repository(directory) {
         for variable in REPOSITORY_VARIABLES {
             git.env_remove(variable);
         }
     } else {
-        // Relative paths begin at this process's directory, and Git runs in another one.
+        // Make the paths absolute, because Git runs in a different working directory.
         for variable in REPOSITORY_VARIABLES {
             if let Some(Ok(path)) = env::var_os(variable).map(std::path::absolute) {
                 git.env(variable, path);
@@ -47,8 +47,8 @@ fn git(directory: &Path) -> Command {
     git
 }
 
-/// Whether a directory belongs to the `.git` at or above it. In a work tree that the user has named,
-/// only submodules do.
+/// Whether a directory belongs to a `.git` at or above it. Inside an explicit `GIT_WORK_TREE`, only
+/// submodules do.
 fn has_own_repository(directory: &Path) -> bool {
     let work_tree =
         env::var_os("GIT_WORK_TREE").and_then(|tree| Path::new(&tree).canonicalize().ok());
@@ -58,8 +58,9 @@ fn has_own_repository(directory: &Path) -> bool {
     candidates.any(|above| above.join(".git").exists())
 }
 
-/// Returns Git's output, unless it fails. A repository's settings can name programs, so root runs Git as the owner of the
-/// directory. Git itself refuses the repository of another user, as long as it sees neither `SUDO_UID` nor the system's exceptions.
+/// Runs Git, and returns its output on success. A repository's config can run commands, so root
+/// runs Git as the directory's owner. Git itself rejects another user's repository, provided that
+/// it sees neither `SUDO_UID` nor the exceptions in the system config.
 fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
     let mut git = git(directory);
     if rustix::process::geteuid().is_root() {
@@ -75,7 +76,8 @@ fn run_as_owner(directory: &Path, args: &[&str]) -> Option<String> {
     Some(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files have changes. Blocks.
+/// Returns the commit of the checkout that contains a directory, with `-dirty` if tracked files
+/// have changes. Does blocking I/O.
 pub fn commit(directory: &Path) -> Option<String> {
     // The parent of a bare file name is empty.
     let directory = &Path::new(".").join(directory);
@@ -109,7 +111,8 @@ fn list(directory: &Path, flags: &[&str]) -> io::Result<Vec<String>> {
     Ok(listed.split_terminator('\0').map(str::to_owned).collect())
 }
 
-/// Empty outside a repository. Inside one, a failure of Git is an error, or its ignored files would be sent.
+/// Lists the tracked files; none outside a repository. Inside one, a Git failure is an error, since
+/// ignored files would otherwise be uploaded.
 pub fn tracked(directory: &Path) -> io::Result<Vec<String>> {
     if !is_in_repository(directory) {
         return Ok(Vec::new());
@@ -156,14 +159,15 @@ pub fn untracked(directory: &Path) -> io::Result<Vec<String>> {
     list(directory, &["--others", "--exclude-standard"])
 }
 
-/// The ignored files. A directory stands for all that it has.
+/// Lists the ignored files. A fully ignored directory is listed instead of its contents.
 pub fn ignored(directory: &Path) -> io::Result<Vec<String>> {
     others(directory, &["--ignored", "--exclude-standard"])
 }
 
 /// Like [`ignored`], for all untracked files that an ignore file in the directory does not match.
 pub fn untracked_unless(directory: &Path, ignore_file: &Path) -> io::Result<Vec<String>> {
-    // As an argument, a pattern would begin at the root of the repository.
+    // Patterns passed as arguments would be relative to the repository root, so name the ignore
+    // file instead.
     let name = ignore_file.file_name().unwrap_or_default().display();
     others(
         directory,
@@ -188,7 +192,7 @@ pub fn tracked_at(directory: &Path, path: &str) -> Option<Vec<String>> {
     Some(listed.split_terminator('\0').map(str::to_owned).collect())
 }
 
-/// Whether the repository around a directory has this content.
+/// Whether the repository that contains `directory` has an object with this ID.
 pub fn has(directory: &Path, id: &str) -> bool {
     let is_id = !id.is_empty() && id.bytes().all(|byte| byte.is_ascii_hexdigit());
     is_id

@@ -1,4 +1,4 @@
-//! What a host remembers of earlier deploys, so that a user can return to one. Pure.
+//! A host's history of earlier deploys, which lets a user roll back to one. Does no I/O.
 //!
 //! sidecar never applies an older value by itself: that could downgrade a database, or bring back a
 //! revoked password. Hosts store these types and send them to laptops, so keys are only added.
@@ -18,9 +18,9 @@ pub struct History {
     /// The values of variables that the installed release does not list. Compose does not get them,
     /// but a return to the previous release may need them.
     pub(super) unlisted: Environment,
-    /// By variable: the commit that was deployed when it got its stored value.
+    /// The commit that was being deployed when each variable got its stored value.
     pub commits: BTreeMap<String, String>,
-    /// The oldest first.
+    /// Successful deploys, oldest first.
     pub deploys: Vec<PastDeploy>,
 }
 
@@ -28,15 +28,16 @@ pub struct History {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct PastDeploy {
-    /// Orders the deploys of all hosts, some of which may have been skipped.
+    /// Sequence number, which orders deploys across hosts even if some hosts were skipped.
     pub number: u64,
-    /// With `-dirty` if the checkout had changes.
+    /// The deployed commit, with `-dirty` if the checkout had changes.
     pub commit: Option<String>,
     /// The values of the forwarded variables in `image:` keys.
     pub image_variables: BTreeMap<String, String>,
     /// The images of the stateful services.
     pub stateful_images: BTreeMap<String, String>,
-    /// Whether it reused an image variable of another commit, and so does not show this commit's values.
+    /// Whether the deploy reused an image variable from another commit, so that its values do not
+    /// belong to this commit.
     pub is_mismatched: bool,
 }
 
@@ -50,7 +51,7 @@ impl History {
         )
     }
 
-    /// Stores the values of a run in `listed` if their variables are among those, and here otherwise.
+    /// Stores the `new` values: in `listed` if it has the variable, and in `unlisted` otherwise.
     pub(super) fn store(
         &mut self,
         listed: &mut Environment,
@@ -86,7 +87,7 @@ impl History {
         }
     }
 
-    /// A repetition of the last deploy takes its place.
+    /// Appends a deploy, replacing the last one if it is a repeat.
     pub fn add(&mut self, deploy: PastDeploy) {
         self.deploys.pop_if(|last| {
             PastDeploy {

@@ -1,4 +1,5 @@
-//! The files of a release, and the way in which Compose reads them. Hosts store it, so keys are only added. Pure.
+//! The files of a release, and the options with which Compose reads them. Hosts store the manifest,
+//! so keys may only be added.
 
 use std::path::Path;
 
@@ -15,14 +16,14 @@ use super::{
 #[serde(default)]
 pub struct Manifest {
     pub project: String,
-    /// Whether the user has named the project, as opposed to its directory.
+    /// Whether the user set the project name, as opposed to it coming from the directory.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_explicit_name: bool,
     /// The values of `-f` and `--env-file`.
     pub files: Vec<String>,
     pub env_files: Vec<String>,
     pub labels: Vec<Label>,
-    /// In the order of their paths.
+    /// The files, sorted by path.
     pub entries: Vec<Entry>,
     /// Env files and secrets that the sender lacks. A host keeps its own.
     pub absent: Vec<String>,
@@ -37,7 +38,7 @@ pub struct Manifest {
 }
 
 crate::tuple_struct! {
-    /// A label that follows from `sidecar.yaml`.
+    /// A container label derived from `sidecar.yaml`.
     pub struct Label {
         pub service: String,
         pub name: String,
@@ -58,16 +59,17 @@ crate::tuple_struct! {
 pub struct Entry {
     pub path: String,
     pub content: Content,
-    /// Whether Git tracks it, or Compose or `include` names it. Any other file may be data of the sender's own containers.
+    /// Whether Git tracks the file, or Compose or `include` names it. Any other file may be data
+    /// from the sender's own containers.
     pub is_declared: bool,
-    /// Whether Compose itself reads it.
+    /// Whether Compose itself reads the file.
     pub is_setting: bool,
     /// For an env file or secret that Git does not track: the checkout from which it came.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sender: Option<String>,
 }
 
-/// A file whose path in the checkout passes a symbolic link of the project.
+/// A file whose path in the checkout goes through one of the project's symlinks.
 #[derive(Debug)]
 pub(super) struct LinkedEntry {
     pub(super) offered: Entry,
@@ -80,7 +82,7 @@ impl Manifest {
         Some(&self.entries[self.position(path).ok()?])
     }
 
-    /// A short checksum of all that hosts get. It is too short to reveal a secret.
+    /// A short checksum of the files, labels and variables. It is too short to reveal a secret.
     pub fn checksum(&self) -> String {
         let files = Vec::from_iter(
             self.entries
@@ -100,7 +102,8 @@ impl Manifest {
         self.entries.iter().map(|entry| entry.path.clone())
     }
 
-    /// The path in the project to which a link leads, if this path passes one.
+    /// Resolves a path that goes through one of the project's symlinks. Returns `None` for any
+    /// other path.
     pub fn behind_link(&self, path: &str) -> Option<String> {
         self.links.iter().find_map(|Link { path: link, target }| {
             let rest = below(Path::new(link), Path::new(path))?;
@@ -159,7 +162,7 @@ impl Manifest {
             .filter(move |entry| Path::new(&entry.path).starts_with(path))
     }
 
-    /// Adds the paths to which links lead Docker.
+    /// Adds a mount for the real path of each mount that goes through a symlink.
     pub fn follow_links(&self, mounts: &mut Vec<Mount>) {
         let behind = |mount: &Mount| {
             Some(Mount {
@@ -171,7 +174,8 @@ impl Manifest {
         mounts.extend(linked);
     }
 
-    /// A text that changes with the files that a service mounts; empty if there are none.
+    /// Returns a fingerprint of the files that a service mounts, or an empty string if there are
+    /// none.
     pub fn mounted(&self, service: &str, mounts: &[Mount]) -> String {
         let mut text = String::new();
         for Entry {
@@ -184,7 +188,7 @@ impl Manifest {
             let is_mounted = mounts
                 .iter()
                 .any(|mount| mount.service == service && mount.contains(path));
-            // A host may have been given neither of these.
+            // Undeclared files and placeholders in a writable mount may not have been uploaded.
             let is_doubtful = !is_declared || is_placeholder(Path::new(path));
             if is_mounted && !(is_doubtful && Mount::writable(mounts, path).is_some()) {
                 text += &format!("{path}\0{}{:o}\0", content.id, content.mode);

@@ -1,8 +1,9 @@
-//! The files of a project on a host.
+//! Manages a project's files on a host.
 //!
-//! A `manifest` lists those of a release. They arrive in a `scratch` directory, where Compose reads and builds them. The `rule`
-//! decides on each, `upload` applies it, and the project's `directory` records what was sent. Every sent file is written
-//! through `root`, which leaves some to `privileged`.
+//! A `manifest` lists the files of a release. They arrive in a `scratch` directory, where Compose
+//! reads and builds them. `rule` decides what happens to each file, `upload` applies that, and the
+//! project's `directory` records what was sent. All files are written through `root`, which
+//! delegates operations that need sudo to `privileged`.
 
 pub mod content;
 pub mod directory;

@@ -1,4 +1,4 @@
-//! A path of the project that a container sees. Pure.
+//! A path in the project directory that is mounted into a container.
 
 use std::{path::Path, time::SystemTime};
 
@@ -9,13 +9,13 @@ use serde::{Deserialize, Serialize};
 #[serde(default)]
 pub struct Mount {
     pub service: String,
-    /// Below the project's directory; empty for that itself.
+    /// The path relative to the project directory; empty for that directory itself.
     pub path: String,
     /// Whether the service may store data in it.
     pub is_writable: bool,
-    /// Whether neither the host nor the release has it.
+    /// Whether the path exists neither on the host nor in the release.
     pub is_missing: bool,
-    /// Whether it lacks `:ro`, so that an empty directory in its place can be of use.
+    /// Whether the mount lacks `:ro`, so that an empty directory is a usable source.
     pub may_be_empty: bool,
     /// When a container on this host first got the mount.
     pub in_use_since: Option<SystemTime>,
@@ -26,7 +26,8 @@ impl Mount {
         Path::new(path).starts_with(&self.path)
     }
 
-    /// The mount through which a service may write to a file. The innermost decides, so settings can lie among data.
+    /// Returns the mount through which a service may write to a file. The innermost mount decides,
+    /// so read-only configuration can be nested in a data directory.
     pub fn writable<'a>(mounts: &'a [Self], path: &str) -> Option<&'a Self> {
         let around = mounts.iter().filter(|mount| mount.contains(path));
         around

@@ -1,4 +1,5 @@
-//! How Compose finds the files of a project. A laptop has to know this without running Compose. Pure.
+//! Compose's rules for finding a project's files, which a laptop must apply without running
+//! Compose.
 
 /// Files that Compose reads by default: the first that exists of each list.
 pub const MAIN_NAMES: [&str; 4] = [
@@ -15,7 +16,7 @@ pub const OVERRIDE_NAMES: [&str; 4] = [
     "docker-compose.override.yaml",
 ];
 
-/// The beginning of a host's override file.
+/// The comment with which sidecar's override file begins.
 pub const OVERRIDE_HEAD: &str = "# Written by `sidecar compose`";
 
 /// Returns the last value of a variable in the text of an `.env` file.

@@ -26,7 +26,7 @@ pub struct Parent<'a> {
 }
 
 impl Parent<'_> {
-    /// Returns an error unless something shows that the directory belongs to the project.
+    /// Returns an error unless there is evidence that the directory belongs to the project.
     pub fn refusal(&self, manifest: &Manifest) -> Option<Problem> {
         let record = self.root.join(OWN_DIRECTORY);
         let belongs = record.is_dir()
@@ -62,7 +62,8 @@ impl Parent<'_> {
         })
     }
 
-    /// `../shared` counts if the repository has it. An unrelated `/srv/certs` does not.
+    /// Whether a mount outside `base` is part of the repository, like `../shared` but unlike an
+    /// unrelated `/srv/certs`.
     fn is_repository_mount(&self, mount: &Path, manifest: &Manifest) -> bool {
         below(self.root, mount).is_some_and(|mount| {
             !Path::new(&mount).starts_with(self.base)
@@ -70,7 +71,9 @@ impl Parent<'_> {
         })
     }
 
-    /// A copy by `rsync` lacks `.git`, but has files such as the Dockerfile. Dotfiles are often the same in unrelated directories.
+    /// Whether the directory has an identical copy of this top-level file, such as the Dockerfile
+    /// after an `rsync` without `.git`. Dotfiles do not count, since unrelated directories often
+    /// have identical ones.
     fn has_top_level_file(&self, entry: &Entry) -> bool {
         !entry.path.contains('/')
             && !entry.path.starts_with('.')

@@ -1,4 +1,5 @@
-//! Single file operations that the login user leaves to root, as in a directory that Docker has created.
+//! Single file operations that the login user delegates to root, for example in a directory that
+//! Docker created.
 //!
 //! Running the whole session as root would lose the user's registry logins and home directory.
 
@@ -26,13 +27,13 @@ use sys::{
 
 use super::tree::at;
 
-/// An argument of `sidecar session`, as JSON.
+/// A file operation, passed as a JSON argument to `sidecar session`.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Operation {
     Read(PathBuf),
     /// Prints the `Content` of a file.
     Identify(PathBuf),
-    /// The content is the input.
+    /// Writes stdin to the file.
     Put {
         path: PathBuf,
         mode: u32,
@@ -42,9 +43,10 @@ pub enum Operation {
 }
 
 impl Operation {
-    /// Returns the output.
+    /// Runs the operation through sudo, and returns its stdout.
     pub(super) fn run_as_root(&self, input: &mut dyn Read) -> io::Result<Vec<u8>> {
-        // Through a pipe, root could not tell the end of the content from the end of a killed session.
+        // Use a temporary file: with a pipe, root could not tell the end of the content from a
+        // killed session.
         let name = format!(".sidecar-up-{}", std::process::id());
         let path = env::temp_dir().join(name);
         let mut spool = Draft::create(path.clone(), 0o600).map_err(at(&path))?;
@@ -56,7 +58,7 @@ impl Operation {
     }
 }
 
-/// Whether this user is not root, but may run this program as root.
+/// Whether this user is not root, but may run the sidecar binary with sudo.
 pub(super) fn can_sudo() -> bool {
     static CAN_SUDO: LazyLock<bool> = LazyLock::new(|| !geteuid().is_root() && try_sudo().is_ok());
     *CAN_SUDO
@@ -77,13 +79,13 @@ pub(super) fn has_foreign_owner(path: &Path) -> bool {
         })
 }
 
-/// Whether this user may not write to a path, or not create it.
+/// Whether this user lacks permission to write to or create `path`.
 pub fn is_denied(path: &Path) -> bool {
     let mut outcomes = path.ancestors().map(|path| access(path, Access::WRITE_OK));
     outcomes.find(|outcome| *outcome != Err(Errno::NOENT)) == Some(Err(Errno::ACCESS))
 }
 
-/// This program as root, without arguments.
+/// Returns a command that runs the current binary as root.
 pub fn as_root() -> io::Result<Command> {
     let program = env::current_exe()?;
     if geteuid().is_root() {

@@ -1,8 +1,9 @@
-//! The only code that writes or deletes the files of a project on a host.
+//! The only code that writes or deletes a project's files on a host.
 //!
-//! A path cannot contain `..`, and cannot lead through a file that `up` manages. So no symbolic link from a checkout redirects an
-//! operation, whether it points outside the project or at its data. All other links were made on the host, as `data -> /mnt/disk`
-//! is, and are followed. `cap-std` draws another line: it rejects that link, and follows one to the project's data.
+//! A path may not contain `..`, or go through a file that `up` manages. So no symlink from a
+//! checkout can redirect an operation, whether it points outside the project or at its data. All
+//! other links were made on the host, such as `data -> /mnt/disk`, and are followed. `cap-std` does
+//! not fit: it would reject that link, but follow one to the project's data.
 
 use std::{
     collections::BTreeSet,
@@ -20,13 +21,13 @@ use super::{
     tree::{at, parents, walk},
 };
 
-/// The name of a file while it is written.
+/// Temporary name of a file while it is being written.
 pub(super) const DRAFT: &str = ".sidecar-up-draft";
 
 /// Maximum size of a file that root reads for the login user.
 const READ_BYTES_MAX: u64 = 256 << 20;
 
-/// A directory that confines file operations.
+/// A directory to which file operations are confined.
 #[derive(Debug)]
 pub(super) struct Root {
     directory: PathBuf,
@@ -74,7 +75,7 @@ impl Root {
         })
     }
 
-    /// Removes a directory and those above it, as far as they are empty and below `kept`.
+    /// Removes the directory `path` and its parents, as long as they are empty and below `kept`.
     pub(super) fn prune(&self, path: &str, kept: &str) {
         for parent in Vec::from_iter(parents(path).chain([path]))
             .into_iter()
@@ -87,7 +88,8 @@ impl Root {
                     .is_ok_and(|mut entries| entries.next().is_some())
                 && !matches!(directory.try_exists(), Ok(false))
             {
-                // It may be a link or a mount point, or have files that this user cannot see.
+                // Ignore failure: it may be a symlink or mount point, or contain files that this
+                // user cannot see.
                 let _ = change(
                     &Operation::RemoveEmptyDirectory(directory),
                     &mut io::empty(),
@@ -133,7 +135,8 @@ pub(super) fn is_locked(path: &Path) -> bool {
     path.parent().is_some_and(is_denied)
 }
 
-/// Opens a file of the project, which may be a secret that only the user of a container can read.
+/// Opens a project file, with sudo if needed: it may be a secret that only a container's user can
+/// read.
 pub(super) fn open(path: &Path) -> io::Result<Box<dyn Read>> {
     match content::open(path) {
         Err(error) if error.kind() == io::ErrorKind::PermissionDenied && can_sudo() => {
@@ -154,8 +157,8 @@ pub(super) fn content_of(path: &Path) -> io::Result<Option<Content>> {
     }
 }
 
-/// Replaces a file at once, so that a container which mounts it keeps the old one. The file keeps its owner. A new one gets that
-/// of its directory, also under `sudo`.
+/// Replaces a file atomically, so that a container which mounts it keeps the old version. The file
+/// keeps its owner. A new file gets its directory's owner, even under `sudo`.
 fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
     let draft = path.with_file_name(DRAFT);
     let write = || {
@@ -177,7 +180,7 @@ fn put(path: &Path, source: &mut dyn Read, mode: u32) -> io::Result<()> {
         draft.copy_from(source)?;
         draft.set_permissions(Permissions::from_mode(mode))?;
         copy_owner(owner, draft.path());
-        // A new file replaces nothing, and a first upload has thousands.
+        // Skip the fsync for new files: nothing can be lost, and a first upload has thousands.
         if replaces {
             draft.sync()?;
         }
@@ -193,7 +196,8 @@ fn remove(path: &Path) -> io::Result<()> {
     }
 }
 
-/// Docker creates a directory in the place of a missing file, and a release may turn a directory into a file.
+/// Removes a tree of empty directories where a file belongs. Docker creates a directory in place of
+/// a missing file, and a release may turn a directory into a file.
 fn remove_empty_directories(root: &Path) -> io::Result<()> {
     let mut entries = Vec::new();
     if root.is_dir() && !root.is_symlink() {

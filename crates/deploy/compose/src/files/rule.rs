@@ -1,4 +1,5 @@
-//! The rule on files: nothing goes into a data directory, and no content is lost that only the host has. Pure.
+//! Decides what an upload does with each file: nothing is written into a data directory, and no
+//! content that only the host has is lost. Does no I/O.
 
 use std::path::Path;
 
@@ -16,11 +17,11 @@ use super::{
 #[derive(Debug)]
 pub(super) struct Case<'a> {
     pub(super) path: &'a str,
-    /// In this release, and in the last one that the host got.
+    /// The file's entry in this release. `old` is its entry in the last release that the host got.
     pub(super) new: Option<&'a Entry>,
     pub(super) old: Option<&'a Entry>,
     pub(super) found: Option<&'a Content>,
-    /// Whether a run has sent what was found, or has been allowed to replace it.
+    /// Whether an earlier run uploaded the `found` content, or was allowed to replace it.
     pub(super) was_sent: bool,
     pub(super) is_included: bool,
     pub(super) database_use: DatabaseUse,
@@ -37,20 +38,20 @@ pub(super) struct Writable<'a> {
     pub(super) path: &'a str,
     pub(super) service: &'a str,
     pub(super) is_used_here: bool,
-    /// Whether the host has the file, and no container has written to it.
+    /// Whether the file exists on the host, and no container has written to it.
     pub(super) is_untouched: bool,
-    /// A file in it that is not part of the project, and so makes it a data directory.
+    /// A file in the mount that is not part of the project, which marks it as a data directory.
     pub(super) data: Option<&'a str>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Verdict {
     Keep,
-    /// The file is not sent, and not recorded either.
+    /// The file is neither uploaded nor recorded.
     Withhold,
-    /// `None` deletes it.
+    /// Writes this content, or deletes the file if `None`.
     Put(Option<Content>),
-    /// The file replaces one that only the host has, after a backup.
+    /// Backs up content that only the host has, and then replaces it.
     Displace(Content),
 }
 
@@ -58,14 +59,15 @@ pub(super) enum Verdict {
 #[derive(Debug, Clone, Serialize, Deserialize)]
 pub struct Conflict {
     pub problem: Problem,
-    /// The ID of the content that would be lost. There is no conflict if Git has that.
+    /// The blob ID of the content that would be lost. There is no conflict if Git has that blob.
     pub id: String,
-    /// Whether `--replace-secrets` settles it.
+    /// Whether the file was uploaded from another checkout, so that `--replace-secrets` resolves
+    /// the conflict.
     pub is_of_other_sender: bool,
 }
 
 impl Conflict {
-    /// Whether it adds nothing to another one, as for a second file of the same data directory.
+    /// Whether this conflict duplicates `other`, as for a second file in the same data directory.
     pub(super) fn repeats(&self, other: &Self) -> bool {
         let (own, theirs) = (&self.problem, &other.problem);
         own == theirs || (!own.subject.is_empty() && own.subject == theirs.subject)
@@ -85,7 +87,8 @@ impl From<Problem> for Conflict {
 const PART: &str = "files";
 
 impl Case<'_> {
-    /// The verdict applies if the conflict is settled.
+    /// Decides what to do with the file. If there is a conflict, the verdict applies only once that
+    /// is resolved.
     pub(super) fn judge(&self, is_in_git: &dyn Fn(&str) -> bool) -> (Verdict, Option<Conflict>) {
         let wanted = self.wanted();
         if let Some(mount) = self.writable
@@ -162,7 +165,8 @@ impl Case<'_> {
         )
     }
 
-    /// A file keeps the permissions that it has on the host, unless the release changes them.
+    /// Returns the content that the file should have. It keeps its permissions on the host, unless
+    /// the release changes them.
     fn wanted(&self) -> Option<Content> {
         let mut wanted = self.new?.content.clone();
         let is_changed = self.old.is_some_and(|old| old.content.mode != wanted.mode);
@@ -173,7 +177,8 @@ impl Case<'_> {
         Some(wanted)
     }
 
-    /// Returns `None` for settings that merely lack `:ro`.
+    /// Decides on a file in a writable mount. Returns `None` for configuration that merely lacks
+    /// `:ro`.
     fn judge_writable(
         &self,
         mount: Writable<'_>,
@@ -197,7 +202,8 @@ impl Case<'_> {
                      configuration, list it under `include`, and mount it with :ro or set \
                      `{service}: {{data: false}}` under `services`"
                 ));
-            // Data differs between two machines anyway. A file that no container has written differs because the user has edited it.
+            // Data always differs between machines. But if no container wrote to the file, it
+            // differs because the user edited it.
             let is_edited =
                 mount.is_untouched && self.found.is_some_and(|found| found.id != new.content.id);
             let problem = if mount.data.is_some() && !is_edited {

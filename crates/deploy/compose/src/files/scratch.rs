@@ -1,8 +1,8 @@
-//! The place in which a host checks and builds a release. It has two trees:
+//! The temporary directory in which a host checks and builds a release. It has two trees:
 //!
-//! - `files` has only files of the release, so images get neither data nor anything else of one host.
-//! - `view` shows the whole file system as it will be, by symbolic links. Compose finds the new files there, beside an `.env` or
-//!   a `../common.env` that only the host has.
+//! - `files` has only the release's files, so images contain no data or other host-specific files.
+//! - `view` mirrors the whole file system as it will be, using symlinks. There Compose finds the
+//!   new files next to an `.env` or `../common.env` that only the host has.
 
 use std::{
     collections::BTreeMap,
@@ -23,14 +23,14 @@ pub const VIEW: &str = "view";
 /// The names in one directory of the view that differ from the host's, each with the target of its link. `None` hides a name.
 type Targets = BTreeMap<OsString, Option<PathBuf>>;
 
-/// It is removed when this is dropped.
+/// A private temporary directory, which is removed on drop.
 #[derive(Debug)]
 pub struct Scratch {
     pub path: PathBuf,
 }
 
 impl Scratch {
-    /// Replaces what a killed run has left at the path.
+    /// Creates the directory, replacing anything that a killed run left at `path`.
     pub fn create(path: PathBuf) -> io::Result<Self> {
         remove_all(&path)?;
         content::make_private_directory(&path)?;
@@ -46,7 +46,8 @@ impl Scratch {
         self.view_with(directory, &Targets::new())
     }
 
-    /// Lets the view show a link to a target at each of these paths of the host, or nothing.
+    /// Makes each host path appear in the view as a symlink to its target, or hides it if the
+    /// target is `None`.
     pub(super) fn show(
         &self,
         paths: impl IntoIterator<Item = (PathBuf, Option<PathBuf>)>,
@@ -93,7 +94,7 @@ impl Scratch {
     }
 }
 
-/// Of a link, this removes only the link.
+/// Removes a tree if it exists. For a symlink, removes only the link.
 fn remove_all(path: &Path) -> io::Result<()> {
     match fs::remove_dir_all(path) {
         Err(error) if !is_absence(&error) => Err(at(path)(error)),
@@ -103,7 +104,7 @@ fn remove_all(path: &Path) -> io::Result<()> {
 
 impl Drop for Scratch {
     fn drop(&mut self) {
-        // If it stays, the next run replaces it.
+        // Ignore failure: the next run replaces the directory.
         let _ = fs::remove_dir_all(&self.path);
     }
 }

@@ -8,7 +8,7 @@ const JOURNALS: [&str; 2] = ["-wal", "-journal"];
 /// Suffix of the index of a write-ahead log, which readers create too.
 const INDEX: &str = "-shm";
 
-/// What the files beside a path show about its use as a database.
+/// How a SQLite database is in use, judging by its journal files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum DatabaseUse {
     None,
@@ -17,8 +17,8 @@ pub(super) enum DatabaseUse {
 }
 
 impl DatabaseUse {
-    /// Inspects the database that `path` is, or belongs to. Journals that came from the checkout
-    /// show no use on this host.
+    /// Inspects the database that `path` is or belongs to. Journals from the checkout do not count
+    /// as use on this host.
     pub(super) fn of(root: &Path, path: &str, is_from_checkout: impl Fn(&str) -> bool) -> Self {
         let suffixes = || JOURNALS.into_iter().chain([INDEX]);
         let database = suffixes()

@@ -1,4 +1,4 @@
-//! Uploads into real directories. The model knows which contents only the host has.
+//! Tests of uploads into real directories. The model tracks which contents only the host has.
 
 use std::{
     collections::BTreeMap,
@@ -34,7 +34,7 @@ fn files(all: &[(&'static str, &str)]) -> Files {
         .collect()
 }
 
-/// Precedes the target of a symbolic link, in place of a file's text.
+/// Prefix that marks a test file's text as the target of a symlink.
 const ARROW: &str = "-> ";
 
 fn write(path: &Path, text: &str) {
@@ -89,7 +89,8 @@ impl Site {
         upload
     }
 
-    /// `web` mounts `conf`, and `db` may write to `data`. The error is the first conflict.
+    /// Uploads `files`, with `web` mounting `conf` and `db` writing to `data`. Returns the first
+    /// conflict as an error.
     fn send(&self, files: &Files) -> Result<(), String> {
         let laptop = tempfile::tempdir().unwrap();
         let mut manifest = Manifest {
@@ -147,7 +148,8 @@ const PATHS: [&str; 5] = [
 
 #[derive(Debug, Clone)]
 enum Action {
-    /// Has a version of each path but the last, or none. A kill ends it after any event.
+    /// Deploys a version (or none) of each path but the last. The events may stop early, as after a
+    /// kill.
     Release(Vec<Option<u8>>, Vec<Event>),
     WriteOnHost(usize),
 }
@@ -210,7 +212,8 @@ proptest! {
     }
 }
 
-/// The types that one path may have. Both links lead to files with the same names and contents as those of the directories.
+/// The shapes that one path may have: missing, file, directory or symlink. Both links point to
+/// files with the same names and contents as in the directories.
 fn shapes([path, key, deep]: [&'static str; 3]) -> impl Strategy<Value = Files> {
     prop::sample::select(vec![
         files(&[]),

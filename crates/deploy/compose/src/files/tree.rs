@@ -1,4 +1,4 @@
-//! Walks through directories, and the names in them that are no data.
+//! Directory traversal, and the file names that never count as service data.
 
 use std::{
     fs::Metadata,
@@ -8,11 +8,11 @@ use std::{
 
 use walkdir::WalkDir;
 
-/// What `sidecar up` keeps in the project's directory.
+/// The subdirectory of the project in which `sidecar up` keeps its state.
 pub const OWN_DIRECTORY: &str = ".sidecar-up";
-/// Files by which version control keeps an empty directory.
+/// Files used to keep an otherwise empty directory in version control.
 const PLACEHOLDERS: [&str; 4] = [".gitignore", ".gitkeep", ".keep", "README.md"];
-/// Entries that a file system, a tool or this program writes beside the files of a service.
+/// Entries that a file system, a tool or sidecar creates next to a service's files.
 const BY_PRODUCTS: [&str; 9] = [
     ".env",
     ".git",
@@ -81,12 +81,12 @@ pub(super) fn parents(path: &str) -> impl Iterator<Item = &str> {
     path.match_indices('/').map(|(end, _)| &path[..end])
 }
 
-/// Adds a path to an error.
+/// Returns a function that prefixes an I/O error with `path`.
 pub fn at(path: &Path) -> impl Fn(io::Error) -> io::Error {
     move |error| io::Error::new(error.kind(), format!("{}: {error}", path.display()))
 }
 
-/// The rest of a path below a directory, as messages and manifests have it.
+/// Returns `path` relative to `root`, in the form that messages and manifests use.
 pub fn below(root: &Path, path: &Path) -> Option<String> {
     Some(path.strip_prefix(root).ok()?.to_str()?.to_owned())
 }

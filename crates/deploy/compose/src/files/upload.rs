@@ -1,4 +1,5 @@
-//! The way of one release into the project's directory. Only [`Upload::install`] changes that.
+//! Uploads one release into the project's directory. Only [`Upload::install`] modifies that
+//! directory.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -27,21 +28,22 @@ use super::{
 
 #[derive(Debug)]
 pub struct Upload {
-    /// As it was at the beginning.
+    /// The project's directory, with its record as of the start of the upload.
     pub directory: Directory,
     pub scratch: Scratch,
     /// The commit of the checkout.
     pub commit: Option<String>,
-    /// The project directory, and the copy of the release in the scratch directory.
+    /// The project directory. `received` is the copy of the release in the scratch directory.
     installed: Root,
     received: Root,
     manifest: Manifest,
     linked: Vec<LinkedEntry>,
-    /// What the host has at the paths of this release and of the last one. An unreadable file has no ID.
+    /// The host's content at each path of this release and the previous one. An unreadable file has
+    /// no ID.
     found: Vec<(String, Option<Content>)>,
-    /// Each with whether it waits for the deploy of its services.
+    /// The planned changes, each with whether it is deferred until its services are deployed.
     changes: Vec<(Change, bool)>,
-    /// The files of the host that included ones replace.
+    /// The host's own files that files under `include` replace.
     displaced: Vec<String>,
     is_installed: bool,
 }
@@ -49,7 +51,7 @@ pub struct Upload {
 impl Upload {
     pub fn begin(root: &Path, scratch: Scratch, mut manifest: Manifest) -> io::Result<Self> {
         let mut directory = Directory::open(root)?;
-        // Version 0.6.0 recorded the paths as they were offered.
+        // Version 0.6.0 recorded paths without resolving symlinks.
         directory.record.manifest.resolve_links();
         let linked = manifest.resolve_links();
         let old = &directory.record.manifest;
@@ -85,7 +87,8 @@ impl Upload {
                     manifest.entries.insert(position, earlier.clone());
                 }
                 (Err(_), None) if stays => {}
-                // Git cannot restore these, so an older sidecar.yaml leaves them to the host.
+                // Git cannot restore included files, so keep them if an older sidecar.yaml does not
+                // list them.
                 (Err(_), _) if old.includes(&path) && !manifest.includes(&path) => {}
                 (Err(_), _)
                     if is_relocated(root, &path, directory.last_saved()) && file.is_some() => {}
@@ -111,7 +114,7 @@ impl Upload {
         })
     }
 
-    /// The files of the release, each with what the host has.
+    /// The release's files, each with the content that the host currently has.
     fn entries(&self) -> impl Iterator<Item = (&Entry, Option<&Content>)> {
         self.found
             .iter()
@@ -136,7 +139,7 @@ impl Upload {
             .path
     }
 
-    /// Stores a lacking file in the scratch directory.
+    /// Stores a received file in the scratch directory, and verifies its blob ID.
     pub fn accept(&self, entry: &Entry, bytes: &mut dyn Read) -> io::Result<()> {
         self.received.put(&entry.path, bytes, entry.content.mode)?;
         if self
@@ -152,7 +155,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Returns a view of the project's directory with the release.
+    /// Builds a view of the project's directory as it will be after the upload, and returns its
+    /// path.
     pub fn view(&self) -> io::Result<PathBuf> {
         let root = &self.directory.root;
         let deleted = self
@@ -201,7 +205,8 @@ impl Upload {
             .filter_map(|path| Some((path, behind_links(&self.directory.root.join(path))?)))
     }
 
-    /// Adds the files that the host had already, for a build.
+    /// Copies the files that the host already had into the scratch directory, so that a build has
+    /// all of them.
     pub fn complete(&self) -> io::Result<()> {
         let of_release = self
             .entries()
@@ -225,7 +230,8 @@ impl Upload {
         Ok(())
     }
 
-    /// Where the new content of a path is.
+    /// Returns the location of a path's new content: the scratch directory if it was received, else
+    /// the project directory.
     fn source(&self, path: &str) -> PathBuf {
         let received = self.scratch.file(path);
         if received.symlink_metadata().is_ok() {
@@ -235,7 +241,8 @@ impl Upload {
         }
     }
 
-    /// Applies the rule. `chosen` are the services that the host is to run, and `running` those that it runs.
+    /// Decides what to do with each file, and returns the conflicts. `chosen` are the services
+    /// placed on the host, and `running` those that run there now.
     pub fn judge(&mut self, mounts: &[Mount], chosen: &[&str], running: &[&str]) -> Vec<Conflict> {
         let with_files = mounts.iter().filter(|mount| {
             mount.is_writable && self.found.iter().any(|(path, _)| mount.contains(path))
@@ -342,7 +349,8 @@ impl Upload {
             .then(|| problem.fix("log in as root, or allow `sudo sidecar` without a password"))
     }
 
-    /// Refuses to deploy with another file than the sender has behind a link that leaves the project.
+    /// Reports a conflict if a file behind a symlink that leaves the project differs between the
+    /// sender and the host.
     fn outside_file(&self, LinkedEntry { offered, real_path }: &LinkedEntry) -> Option<Conflict> {
         let path = &offered.path;
         let view = self.scratch.view(&self.directory.root).ok();
@@ -362,7 +370,8 @@ impl Upload {
         })
     }
 
-    /// A change needs a rollback only if a running service mounts the file.
+    /// Builds the [`Change`] for one file. It needs rollback support only if a running service
+    /// mounts the file.
     fn change(
         &self,
         case: &Case<'_>,
@@ -400,7 +409,8 @@ impl Upload {
         }
     }
 
-    /// Compose has to find its settings, and a missing mount would look like a data directory.
+    /// Whether a file must be written before its service is deployed: Compose reads it, or its
+    /// mount source is missing and would look like a data directory.
     fn is_needed_at_once(&self, case: &Case<'_>, users: &[&Mount]) -> bool {
         case.new.is_some_and(|new| new.is_setting)
             || users
@@ -408,7 +418,8 @@ impl Upload {
                 .any(|mount| !self.directory.root.join(&mount.path).exists())
     }
 
-    /// Whether the host has a file from before the service first got its mount, and so from a user.
+    /// Whether a file predates the service's first use of the mount, so that a user wrote it rather
+    /// than a container.
     fn is_untouched(&self, path: &str, mount: &Mount) -> bool {
         let root = &self.directory.root;
         let (Ok(file), Ok(project)) = (root.join(path).metadata(), root.metadata()) else {
@@ -417,7 +428,7 @@ impl Upload {
         file.uid() == project.uid() && file.modified().ok() < mount.in_use_since
     }
 
-    /// The files that the host loses.
+    /// The files that the upload deletes from the host.
     pub fn deletions(&self) -> impl Iterator<Item = String> {
         let changes = self.changes.iter().map(|(change, _)| change);
         changes
@@ -440,12 +451,13 @@ impl Upload {
             || self.directory.record.unfinished(path).is_some()
     }
 
-    /// A file that makes a mount a data directory.
+    /// Finds a file that is not part of the project, which marks the mount as a data directory.
     fn data_in(&self, mount: &str) -> Option<String> {
         self.other_file(mount, may_be_data, |file| self.is_of_project(file))
     }
 
-    /// The first file at or below a path that is not known. A directory that cannot be read is that of a database.
+    /// Finds the first file at or below `path` that `is_known` rejects. An unreadable directory is
+    /// assumed to be a database's, and is returned too.
     fn other_file(
         &self,
         path: &str,
@@ -462,9 +474,9 @@ impl Upload {
         })
     }
 
-    /// A file of the host where the release has a directory, or the reverse.
+    /// Reports a conflict if the host has a file where the release has a directory, or the reverse.
     fn obstacle(&self, path: &str) -> Option<Conflict> {
-        // A link of the project makes room, whatever is behind it.
+        // A project symlink in the path will be replaced, so its target does not matter.
         self.installed.resolve(path).ok()??;
         let file = parents(path).find(|parent| self.directory.root.join(parent).is_file());
         if file.is_none() && !self.directory.root.join(path).exists() {
@@ -485,7 +497,7 @@ impl Upload {
         )
     }
 
-    /// Whether a path has nothing but files of the project, as they were or will be sent.
+    /// Whether `path` contains only project files, in their previous or new version.
     pub fn has_only_project(&self, path: &str) -> bool {
         let is_unwritten = |file: &str| self.directory.is_from_checkout(file, &self.manifest);
         self.other_file(path, |_| true, is_unwritten).is_none()
@@ -498,7 +510,8 @@ impl Upload {
         paths
     }
 
-    /// Gives a record the values of this run, but not its files or its list of variables.
+    /// Stores this run's variable values in `record`, without changing its files or its list of
+    /// variables.
     pub fn store_variables(&self, record: &mut Record) {
         record.history.store(
             &mut record.manifest.environment,
@@ -590,7 +603,8 @@ fn align_type_changes(changes: &mut [(Change, bool)]) {
     }
 }
 
-/// The links that a host's own checkout has where the release has directories. They come from an earlier commit, not from the host's owner.
+/// Lists the symlinks in the host's own Git checkout where the release has directories. They come
+/// from an earlier commit, not from the host's owner.
 fn outdated_links(root: &Path, manifest: &Manifest) -> Vec<String> {
     let directories: BTreeSet<_> = manifest
         .entries
@@ -611,7 +625,8 @@ fn is_relocated(root: &Path, path: &str, last_deploy: Option<SystemTime>) -> boo
     parents.any(|parent| parent.is_symlink() && parent.modified().ok() > last_deploy)
 }
 
-/// A withheld file was not sent, and a secret belongs to the checkout that has sent it first.
+/// Updates the manifest for a verdict: drops a withheld file, and keeps the original sender of an
+/// unchanged secret.
 fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
     let Ok(position) = manifest.position(case.path) else {
         return;
@@ -626,9 +641,11 @@ fn record_verdict(manifest: &mut Manifest, case: &Case<'_>, verdict: &Verdict) {
     }
 }
 
-/// A link that was made on the host and leads to the very content of the release, as to a shared `.env`, counts as that file.
+/// Reads the host's content of a file. A symlink made on the host whose target matches the release,
+/// such as a shared `.env`, counts as that file.
 fn find(file: &Path, new: Option<&Entry>, record: &Record) -> Option<Content> {
-    // Without Git, the checkout may have a whole database, which is not worth a `sudo` for each file.
+    // Without Git, the checkout may contain a whole database, so avoid a `sudo` call for each such
+    // file.
     let may_be_data =
         new.is_some_and(|new| !new.is_declared && record.manifest.entry(&new.path).is_none());
     let read = if may_be_data { Content::of } else { content_of };

@@ -1,7 +1,7 @@
-//! The addresses of stand-ins in networks with fixed addresses. Pure.
+//! Assigns IP addresses to stand-ins in networks that use static addresses. Does no I/O.
 //!
-//! The engine gives out the lowest free address, and stand-ins start first. So where that could be the fixed address of a
-//! service, they get fixed ones too, from the end of the range.
+//! Docker assigns the lowest free address, and stand-ins start first. So where a stand-in could
+//! take a service's static address, stand-ins get static addresses too, from the end of the range.
 
 use std::{
     collections::{BTreeMap, BTreeSet, HashMap},
@@ -20,7 +20,7 @@ use crate::{override_file::override_entry::Entry, plan::Plan};
 pub struct Addresses {
     /// Network and address, by the stand-in's name in the override file.
     given: HashMap<String, Vec<(String, IpAddr)>>,
-    /// A network without room for all.
+    /// A network that has too few free addresses, if any.
     full: Option<String>,
 }
 
@@ -38,7 +38,7 @@ impl Addresses {
         addresses
     }
 
-    /// Fails if a stand-in has got no address.
+    /// Fails if a network had no free address for a stand-in.
     pub fn check(&self) -> Result<(), Error> {
         let Some(network) = &self.full else {
             return Ok(());

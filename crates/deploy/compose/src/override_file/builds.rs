@@ -1,4 +1,5 @@
-//! The builds that local services need from services of other hosts, whose stand-ins have none. Pure.
+//! Adds the builds that local services need from services on other hosts, whose stand-ins have no
+//! `build`. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,7 +11,7 @@ use crate::{
     project::sections::{Build, Copied},
 };
 
-/// Key of a build with further contexts.
+/// The `build` key that lists additional contexts.
 const CONTEXTS: &str = "additional_contexts";
 
 /// Additions to the `build` of a local service or tool; null without any.
@@ -22,7 +23,8 @@ pub(crate) fn additions(plan: &Plan<'_>, name: &str) -> Value {
     }
 }
 
-/// Services without containers, each of which builds the image of another host's service for a context `service:NAME`.
+/// Returns build-only services. Each builds the image of a remote service for a `service:NAME`
+/// context.
 pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Entry> {
     let (services, mut builders) = (&plan.project.services, BTreeMap::new());
     let here = plan.local.union(&plan.tools);
@@ -48,7 +50,7 @@ pub(crate) fn builders(plan: &Plan<'_>) -> BTreeMap<String, Entry> {
     builders
 }
 
-/// The build of a service's image, if only a service of another host has it.
+/// Returns the build of a service's image, if only a service on another host defines it.
 fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Copied<Build>> {
     let (project, service) = (plan.project, &plan.project.services[name]);
     let image = service
@@ -67,7 +69,7 @@ fn borrowed<'a>(plan: &Plan<'a>, name: &str) -> Option<&'a Copied<Build>> {
     builder.build.as_ref()
 }
 
-/// Adds those contexts of `build` to `settings` that lead to [`builders`].
+/// Adds to `settings` the contexts of `build` that must point to [`builders`].
 fn with_builders(plan: &Plan<'_>, build: &Build, mut settings: Value) -> Value {
     for (context, name) in remote_contexts(plan, build) {
         settings[CONTEXTS][context] = json!(format!("service:{}", builder_of(plan, name)));

@@ -1,7 +1,7 @@
-//! The lock containers, by which a job runs on one host at a time. Pure.
+//! Lock containers, which ensure that a job runs on one host at a time. Does no I/O.
 //!
-//! The image of a job is arbitrary, so the job itself gets only a label, by which the agent watches it. It waits for a
-//! container that ends when this host has the lock: see `cluster::locks`.
+//! A job can have any image, so the job itself only gets a label by which the agent watches it. It
+//! depends on a container that exits once this host holds the lock: see `cluster::locks`.
 
 use std::collections::BTreeSet;
 
@@ -14,9 +14,9 @@ use crate::{
     rules::order::reachable, stand_in::LOCK_COMMAND,
 };
 
-/// Makes a job wait for its lock container, and returns the settings of that.
+/// Makes a job wait for its lock container, and returns that container's settings.
 ///
-/// `job` has the additions to the job, and `container` the settings that all stand-ins have.
+/// `job` has the job's override settings, and `container` the settings common to all stand-ins.
 pub(crate) fn add_lock(
     plan: &Plan<'_>,
     name: &str,
@@ -36,7 +36,8 @@ pub(crate) fn add_lock(
     container.image = Some(image_of(plan, &plan.lock_of(name)).to_owned());
     container.network_mode = Some("none");
     container.restart = Some("no");
-    // It waits for all that the job waits for, so that the job starts as soon as this host has the lock.
+    // The lock container has all the job's dependencies, so that the job can start as soon as the
+    // lock is acquired.
     for (other, dependency) in &service.depends_on {
         container
             .depends_on
@@ -54,8 +55,9 @@ pub(crate) fn add_lock(
     container
 }
 
-/// The services without which a job does not start, directly or through others. Their data decides on the hosts that have to
-/// grant its lock. Other data does not: a job may prepare a new host for a database whose old host is dead.
+/// Returns a job's direct and indirect required dependencies. The hosts with their data must grant
+/// the job's lock. Other data is ignored: a job may prepare a new host for a database whose old
+/// host is dead.
 fn dependencies<'a>(project: &'a Project, job: &'a str) -> BTreeSet<&'a str> {
     let mut all = reachable(job, |name| {
         let required = project.services[name].requirements();

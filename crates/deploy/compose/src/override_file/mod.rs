@@ -1,7 +1,8 @@
-//! The text of the override file. Pure.
+//! Renders the Compose override file. Does no I/O.
 //!
-//! Compose recreates a container when a setting other than `depends_on`, `build` or `profiles` changes. So the other settings
-//! of a local service and of a double do not depend on the hosts on which services run.
+//! Compose recreates a container when any setting other than `depends_on`, `build` or `profiles`
+//! changes. So the other settings of a local service, and of the stand-in beside it, never depend
+//! on which hosts run which services.
 
 pub mod addresses;
 pub(crate) mod builds;
@@ -34,10 +35,11 @@ use crate::{
     stand_in::{CHECK_COMMAND, CHECK_RETRIES, COMMAND, JOB_COMMAND, PROXY_DIRECTORY},
 };
 
-/// Program, command and service, in the entry point of a stand-in.
+/// Number of entry point arguments before a stand-in's ports: binary, subcommand and service.
 const ARGS_BEFORE_PORTS: usize = 3;
 
-/// `directory` is the host's path of the directory with the proxy's socket.
+/// Renders the override file. `directory` is the host path of the directory with the proxy's
+/// socket.
 pub fn render(plan: &Plan<'_>, directory: &str) -> String {
     let mut text = plan.placement.head() + "services:\n";
     let addresses = Addresses::of(plan);
@@ -131,13 +133,14 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
         settings.set_label("HealthCheck", "AlwaysSuccessful");
     }
     if plan.tools.contains(name) {
-        // It has no stand-in, but the others link its name.
+        // A tool has no stand-in, so it carries the aliases that other services link to.
         for network in service.networks.keys() {
             settings.set_aliases(network, link_aliases(plan, name, network));
         }
     }
     leave_ports_to_ingress(&mut settings, plan, name);
-    // The names resolve from its first moment, also if it is started alone.
+    // Start the stand-ins first, so that their names resolve immediately, even if this service is
+    // started alone.
     for callee in project
         .callees(name)
         .chain([name])
@@ -151,8 +154,8 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
             settings.start_after(callee);
         }
     }
-    // Compose restarts a container with each one in its `links`. That is due only for a new version, as on one host: its
-    // calls pass a stand-in that stays.
+    // Compose restarts a container whenever one of its `links` restarts. As on a single host, only
+    // a new version should cause that: calls go through a stand-in, which stays.
     for (callee, _) in service.links.iter().map(|link| sides(link)) {
         if let Some(dependency) = service.depends_on.get(callee)
             && plan.doubles.contains(callee)
@@ -163,7 +166,7 @@ fn local<'a>(plan: &Plan<'a>, name: &'a str) -> Entry {
             settings.depends_on.insert(callee.to_owned(), copy);
         }
     }
-    // Compose then removes the container that has its name first.
+    // Make Compose first remove the container that has the same `container_name`.
     for other in project.name_conflicts(name) {
         if !plan.is_here(other) && (plan.is_active(other) || plan.successor(other).is_some()) {
             settings.start_after(other);
@@ -181,8 +184,9 @@ fn leave_ports_to_ingress(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
             }
         }
     }
-    // So `up SERVICE` covers the ingress, and `stop` ends it after the last response. A port can pass in either direction,
-    // since `up` removes all outdated containers before it starts any.
+    // With this dependency, `up SERVICE` includes the ingress, and `stop` stops it after the last
+    // response. A port can move either way, since `up` removes all outdated containers before it
+    // starts any.
     if plan.has_ingress(name) || plan.has_ingress_container(name) {
         settings.start_after(&plan.ingress_of(name));
     }
@@ -205,7 +209,8 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
         restart: Some("unless-stopped"),
         cap_drop: &["ALL"],
         sysctls: json!({ "net.ipv4.ip_unprivileged_port_start": "0" }),
-        // SELinux would keep it from the proxy's socket, and the proxy trusts no remapped user.
+        // SELinux would block access to the proxy's socket, and the proxy does not trust remapped
+        // users.
         security_opt: &["label=disable"],
         userns_mode: Some("host"),
         volumes: json!([{
@@ -222,14 +227,15 @@ fn stand_in(plan: &Plan<'_>, name: &str, directory: &str) -> Entry {
     settings
 }
 
-/// `name` is that of a stand-in that serves clients.
+/// Sets the image and grace period of the traffic-serving stand-in `name`.
 fn set_program(settings: &mut Entry, plan: &Plan<'_>, name: &str) {
     settings.image = Some(image_of(plan, name).to_owned());
     let period = grace_period_of(plan, name);
     settings.stop_grace_period = period.map(|period| format!("{}s", period.as_secs()));
 }
 
-/// A stand-in in the place of its service, for all containers and reverse proxies of this host.
+/// Settings for a stand-in that replaces a remote service, for all containers and reverse proxies
+/// on this host.
 fn replacement(
     mut settings: Entry,
     plan: &Plan<'_>,
@@ -253,7 +259,7 @@ fn replacement(
             .or_insert_with(|| value.clone());
     }
     settings.environment = service.virtual_variables();
-    // Only one container can have a name, but several an alias.
+    // Only one container can have a given name, but several can share an alias.
     let shared_name = project
         .name_conflicts(name)
         .next()
@@ -287,19 +293,19 @@ fn replacement(
         settings.profiles.clone_from(&service.profiles);
     }
     if placement.has_check {
-        // An earlier program reports a failure only once.
+        // An older stand-in binary reports a failure only once.
         let retries = if has_earlier_program(plan, name) {
             1
         } else {
             CHECK_RETRIES
         };
-        // A check lasts until the state changes: see `stand_in::health`.
+        // A health check blocks until the state changes: see `stand_in::health`.
         settings.healthcheck = json!({ "test": ["CMD", image::PROGRAM, CHECK_COMMAND], "interval": "100ms", "timeout": "87600h", "retries": retries });
     }
     settings
 }
 
-/// A stand-in beside its service, for the linked callers alone.
+/// Settings for a stand-in that runs alongside its service, used only by linked callers.
 fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let service = &plan.project.services[name];
     for network in service.networks.keys() {
@@ -309,7 +315,8 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let args = &mut settings.entrypoint;
     let lasting = plan.lasting(&plan.double_of(name));
     match lasting.filter(|container| !container.entrypoint.is_empty()) {
-        // It opens further ports when the proxy asks for them, and a new partner names it.
+        // Keep the existing arguments. The stand-in opens more ports when the proxy asks, and a new
+        // service that shares its hostname lists it as a partner.
         Some(kept) => {
             args.truncate(ARGS_BEFORE_PORTS);
             args.extend(kept.entrypoint.iter().skip(ARGS_BEFORE_PORTS).cloned());
@@ -323,7 +330,8 @@ fn double(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     settings
 }
 
-/// A stand-in that publishes the ports of a local service. Its settings follow only from those and from the networks.
+/// Settings for the stand-in that publishes a local service's ports. They depend only on those
+/// ports and the networks.
 fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let service = &plan.project.services[name];
     set_program(&mut settings, plan, &plan.ingress_of(name));
@@ -337,7 +345,7 @@ fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
         .map(|port| port.whole.clone())
         .collect();
     for (network, attachment) in &service.networks {
-        // These decide in which network the engine publishes the ports.
+        // These keys decide in which network Docker publishes the ports.
         let mut kept = attachment.whole.as_object().cloned().unwrap_or_default();
         kept.retain(|key, _| key == "priority" || key == "gw_priority");
         settings.networks.insert(network.clone(), kept.into());
@@ -346,7 +354,8 @@ fn ingress(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     settings
 }
 
-/// The arguments of a stand-in that name the services with one of its host names.
+/// Returns the stand-in's arguments that list its *partners*: the services that share one of its
+/// hostnames.
 fn partners(project: &Project, name: &str) -> Vec<String> {
     let names = project.host_names(name);
     let partners = project
@@ -358,7 +367,7 @@ fn partners(project: &Project, name: &str) -> Vec<String> {
         .collect()
 }
 
-/// A container that succeeds at once, in the place of a job.
+/// Settings for a container that replaces a skipped job and exits successfully at once.
 fn completed(mut settings: Entry, plan: &Plan<'_>, job: &str) -> Entry {
     settings.image = Some(image_of(plan, job).to_owned());
     settings.network_mode = Some("none");
@@ -367,8 +376,8 @@ fn completed(mut settings: Entry, plan: &Plan<'_>, job: &str) -> Entry {
     settings
 }
 
-/// A container that fails at once and names the right host, for `docker compose run`. The program does so for an argument that
-/// is no port, also in an image of 0.4.0.
+/// Settings for a container that makes `docker compose run` fail at once and name the right host.
+/// The stand-in binary does that for an argument that is not a port, even in version 0.4.0.
 fn refusal(mut settings: Entry, plan: &Plan<'_>, name: &str) -> Entry {
     let hint = plan.host_hint(name).replace('$', "$$");
     settings.entrypoint = [image::PROGRAM, COMMAND, &hint, "run"]

@@ -5,7 +5,8 @@ use std::net::IpAddr;
 use serde::Serialize;
 use serde_json::{Map, Value, json};
 
-/// The fields have the names of Compose's keys. Empty ones are not written.
+/// One service in the override file. Fields are named after Compose's keys, and empty ones are
+/// omitted.
 #[derive(Default, Serialize)]
 pub(crate) struct Entry {
     pub(crate) build: Option<Value>,
@@ -40,7 +41,7 @@ impl Entry {
         self.labels.insert(name.to_owned(), value.into());
     }
 
-    /// Traefik publishes every container by default.
+    /// Opts out of Traefik, which publishes every container by default.
     pub(crate) fn hide_from_traefik(&mut self) {
         self.set_label("traefik.enable", "false");
     }
@@ -67,7 +68,8 @@ impl Entry {
         self.networks.entry(network).or_insert(Value::Null)
     }
 
-    /// The same service without a container here. Unlike a missing entry, it makes Compose remove an earlier one.
+    /// Scales the service to zero. Unlike omitting the entry, this makes Compose remove an existing
+    /// container.
     pub(crate) fn absent(self) -> Self {
         Self {
             network_mode: Some("none"),
@@ -76,7 +78,7 @@ impl Entry {
         }
     }
 
-    /// Its lines in the file. JSON is valid YAML.
+    /// Renders the entry as YAML. Values are written as JSON, which is valid YAML.
     pub(crate) fn text(&self, name: &str, tag: &str) -> String {
         let mut text = format!("  {}:{tag}\n", json!(name));
         for (key, value) in json!(self).as_object().into_iter().flatten() {

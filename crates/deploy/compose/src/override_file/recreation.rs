@@ -1,8 +1,10 @@
-//! The containers that `up` recreates. Pure.
+//! Decides which containers `docker compose up` recreates. Does no I/O.
 //!
-//! Some settings follow from the whole project: links, announced services, guesses, and the ports of a stand-in. A *lasting*
-//! container keeps those that it has, so a new or removed service does not recreate it. It finds a new name without a link,
-//! in Docker's DNS. It gets the present settings when Compose recreates it anyway, or when a call would go wrong.
+//! Some settings depend on the whole project: links, announced services, inferred settings, and a
+//! stand-in's ports. A *retained* container keeps its existing values for these, so adding or
+//! removing a service does not recreate it. It resolves a new name through Docker's DNS, without a
+//! link. It gets the current settings when Compose recreates it anyway, or when a call would
+//! otherwise go wrong.
 //!
 //! A container without data is recreated if a new local service has data or is in its `depends_on`, if a new service moves to
 //! or from this host, if another service names a port of it that the cluster does not know, or if a service is removed and
@@ -25,7 +27,7 @@ use crate::{
     project::{LocalContainer, Project, mount::Persistence, targets::by_name},
 };
 
-/// The containers that are recreated for a drawback.
+/// Which containers are recreated to fix a [`Drawback`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Recreate {
     All,
@@ -33,7 +35,8 @@ enum Recreate {
     None,
 }
 
-/// Decides which containers get the present settings. `hashes` are Compose's for the file in which all keep theirs.
+/// Decides which containers are recreated with the current settings. `hashes` are Compose's config
+/// hashes for an override file in which every container keeps its settings.
 pub fn foresee(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     plan.hashes.clone_from(hashes);
     let services = &plan.project.services;
@@ -77,8 +80,9 @@ pub fn foresee(plan: &mut Plan<'_>, hashes: &BTreeMap<String, String>) {
     plan.choose_guesses();
 }
 
-/// Adds what Compose before 2.29.3 does: it recreates a service with each of its dependencies. In the project `with_file`,
-/// these include stand-ins, which the user does not expect.
+/// Accounts for Compose before 2.29.3, which recreates a service along with any of its
+/// dependencies. In `with_file` (the project with the override file) those include stand-ins, which
+/// the user does not expect.
 pub fn foresee_dependents(plan: &mut Plan<'_>, with_file: &Project) {
     for name in plan.local.clone() {
         let is_cause = |other: &&str| {
@@ -99,7 +103,7 @@ pub fn foresee_dependents(plan: &mut Plan<'_>, with_file: &Project) {
     }
 }
 
-/// Whether Compose has shown that a container has the settings of its service.
+/// Whether a container's config hash matches its service's current settings.
 pub(crate) fn has_settings(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     plan.lasting(&container.service).is_some()
         && plan.hashes.get(&container.service) == Some(&container.hash)
@@ -147,7 +151,7 @@ fn drawbacks_of<'a>(plan: &Plan<'a>, name: &'a str) -> Vec<(Recreate, Drawback)>
     drawbacks
 }
 
-/// The direct service to whose stand-in a link leads.
+/// Returns the `SidecarDirect` service whose stand-in a link points to.
 fn direct_callee<'a>(
     plan: &Plan<'a>,
     host: &str,
@@ -168,7 +172,7 @@ fn detour(plan: &Plan<'_>, caller: &str, host: &str, callee: &str) -> Option<(Re
     if service.depends_on.contains_key(callee) || service.mentions(host) {
         return Some((Recreate::All, drawback));
     }
-    // A database calls few services, so it is worth a note only once.
+    // A database calls few services, so mention this only once for a stateful caller.
     let is_news = plan.persistence(caller) == Persistence::Stateless || !plan.was_direct(callee);
     is_news.then_some((Recreate::WithoutData, drawback))
 }
@@ -195,7 +199,7 @@ fn wrong_link(
     match &meaning.target {
         Some(right) if right == target => None,
         Some(_) if meaning.services.iter().eq([&target]) => None,
-        // It leads to some of the services with this name.
+        // The link reaches only some of the services with this name.
         _ if meaning.services.len() > 1 && meaning.services.contains(target) => {
             Some(Recreate::WithoutData)
         }
@@ -254,7 +258,7 @@ fn loses_address(plan: &Plan<'_>, callee: &str, link: Option<&String>) -> bool {
         })
 }
 
-/// The ports that the instances of a service announce.
+/// The ports that a service's instances announce to the cluster.
 fn known_ports(plan: &Plan<'_>, name: &str) -> BTreeSet<String> {
     plan.cluster
         .instances_of(plan.project.qualified(name))

@@ -1,7 +1,7 @@
-//! The program and the grace period of stand-ins. Pure.
+//! Decides the image and grace period of stand-ins, and when to replace them. Does no I/O.
 //!
-//! A new stand-in ends the connections of the old one, and may get another address. So one with an earlier program or too short
-//! a grace period stays until the user asks, or until it has failed.
+//! Replacing a stand-in closes its connections and may change its IP address. So one with an older
+//! binary or too short a grace period is kept until the user asks, or until it fails.
 
 use std::time::Duration;
 
@@ -11,12 +11,13 @@ use crate::{
     project::{ComposeService, LocalContainer},
 };
 
-/// Time for a stand-in to end after its last caller.
+/// Extra grace period for a stand-in to exit after its last caller.
 const GRACE_MARGIN: Duration = Duration::from_secs(5);
-/// Time for which a container has to run before Docker takes its restart for a success.
+/// How long a container must run before Docker considers its restart successful.
 const RESTART_TRIAL: Duration = Duration::from_secs(10);
 
-/// Has `up` replace the outdated stand-ins: all if that `is_asked`, or else those that have failed, as with a damaged image.
+/// Marks outdated stand-ins for recreation: all of them if `is_asked`, otherwise only failed ones,
+/// such as those with a damaged image.
 pub fn renew_stand_ins(plan: &mut Plan<'_>, is_asked: bool) {
     for stand_in in outdated_stand_ins(plan) {
         if is_asked || has_failed(plan, stand_in) {
@@ -25,7 +26,8 @@ pub fn renew_stand_ins(plan: &mut Plan<'_>, is_asked: bool) {
     }
 }
 
-/// The lasting stand-ins and lock containers that have an earlier program, or that the engine would kill before a caller.
+/// Returns the retained stand-ins and lock containers that have an older binary, or that Docker
+/// would kill before their callers on shutdown.
 pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
     let needed = new_grace_period(plan);
     let is_outdated = |container: &&LocalContainer| {
@@ -37,7 +39,7 @@ pub fn outdated_stand_ins<'a>(plan: &Plan<'a>) -> Vec<&'a LocalContainer> {
     plan.containers.iter().filter(is_outdated).collect()
 }
 
-/// The image of a stand-in. A lasting one keeps that of an earlier version.
+/// Returns a stand-in's image. A retained container keeps its image, even from an older version.
 pub(crate) fn image_of<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     let kept = plan
         .lasting(name)
@@ -45,7 +47,8 @@ pub(crate) fn image_of<'a>(plan: &Plan<'a>, name: &str) -> &'a str {
     kept.unwrap_or(image::NAME)
 }
 
-/// Whether a stand-in keeps the image of an earlier version. Then no container may protect the present one from a prune.
+/// Whether any stand-in keeps an older image. If so, the current image may be unused and could be
+/// pruned.
 pub fn keeps_earlier_image(plan: &Plan<'_>) -> bool {
     let mut containers = plan.containers.iter();
     containers.any(|one| one.is_stand_in && has_earlier_program(plan, &one.service))
@@ -58,14 +61,15 @@ pub(crate) fn has_earlier_program(plan: &Plan<'_>, name: &str) -> bool {
 /// The `stop_grace_period` of a stand-in.
 pub(crate) fn grace_period_of(plan: &Plan<'_>, name: &str) -> Option<Duration> {
     match plan.lasting(name) {
-        // Its value could only be a default of the engine.
+        // An older stand-in can only have Docker's default value.
         Some(_) if has_earlier_program(plan, name) => None,
         Some(container) => container.stop_timeout,
         None => Some(new_grace_period(plan)),
     }
 }
 
-/// A container in a restart loop is up for moments, in which it has no exit code.
+/// Whether a stand-in has failed or is in a restart loop, during which it is briefly up with no
+/// exit code.
 fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     if !container.is_up() {
         return container.exit_code != 0;
@@ -74,7 +78,8 @@ fn has_failed(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     container.restarts > 0 && times.is_some_and(|(now, start)| now.since(start) < RESTART_TRIAL)
 }
 
-/// It covers all services, since any may move to this host. The engine stores whole seconds.
+/// The grace period for new stand-ins. It covers all services, since any may move to this host.
+/// Docker stores whole seconds.
 fn new_grace_period(plan: &Plan<'_>) -> Duration {
     let periods = plan
         .project

@@ -1,4 +1,5 @@
-//! The difference between a host's placement and the services that Compose starts, or has started. Pure.
+//! Detects differences between a host's placement and the services that Compose starts or has
+//! started. Does no I/O.
 
 use std::{collections::BTreeSet, path::Path};
 
@@ -11,9 +12,11 @@ use crate::{
     project::{ComposeService, LocalContainer, Mount, Project},
 };
 
-/// Marks the services that run without being asked for, although they are in a profile. They need a name like all others.
+/// Marks the profile services that run although the user did not name them. They need a cluster
+/// name like any other service.
 ///
-/// `active` are the services that Compose starts. Returns those of them that stay [tools](Choice::kept_tools).
+/// `active` are the services that Compose starts. Returns those that remain
+/// [tools](Placement::kept_tools).
 pub fn switch_on(
     project: &mut Project,
     active: &BTreeSet<String>,
@@ -52,8 +55,8 @@ pub fn unnamed_in_profiles(plan: &Plan<'_>) -> Option<Problem> {
     })
 }
 
-/// Whether Compose has started a container against the last placement, while another host runs its service with the data.
-/// The stand-in takes its place again, and needs no `--force` for that.
+/// Whether Compose started a container contrary to the last placement, while another host runs its
+/// service with the data. The stand-in replaces it again without `--force`.
 pub fn is_stray(plan: &Plan<'_>, container: &LocalContainer) -> bool {
     let (name, previous) = (&container.service, &plan.previous);
     let has_home = || {
@@ -90,8 +93,8 @@ pub fn stray_warning(plan: &Plan<'_>, container: &LocalContainer) -> Problem {
     })
 }
 
-/// Whether Compose has read the override file. `seen` is the project as the user's `up` gets it, and `meant` the project
-/// with that file.
+/// Whether Compose reads the override file. `seen` is the project as the user's `up` sees it, and
+/// `meant` the project with the override file.
 pub fn is_read(seen: &Project, meant: &Project) -> bool {
     fn role(service: &ComposeService) -> [Option<&str>; 2] {
         [service.label(NAME), service.label(STAND_IN)]
@@ -102,7 +105,8 @@ pub fn is_read(seen: &Project, meant: &Project) -> bool {
     })
 }
 
-/// The services with data that `up` would start in `seen`, unknown to the cluster or beside those of another host.
+/// Returns the stateful services that `up` would start in `seen`, either unknown to the cluster or
+/// alongside another host's instance.
 pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
     let is_unplanned = |name: &str, service: &ComposeService| {
         let planned = plan.project.services.get(name);
@@ -123,7 +127,8 @@ pub fn unplanned_data<'a>(plan: &Plan<'_>, seen: &'a Project) -> Vec<&'a str> {
     unplanned.map(|(name, _)| name.as_str()).collect()
 }
 
-/// Whether the user names the override file to Compose, as the last `up` that has created a container shows.
+/// Whether the user passes the override file to Compose explicitly, judging by the newest
+/// container.
 pub fn is_passed(
     target: &OverrideFile,
     files: &Files,
@@ -134,7 +139,8 @@ pub fn is_passed(
         return false;
     }
     let Some(newest) = containers.iter().max_by_key(|container| &container.created) else {
-        // Only this very file counts. With `-f`, version 0.4.0 has always left it to the user.
+        // Only the placement in this file counts. With `-f`, version 0.4.0 always left passing it
+        // to the user.
         return target.previous.as_ref().is_some_and(|own| {
             own.is_passed || (own.is_of_0_4_0() && files.selection == Selection::Flags)
         });
@@ -149,7 +155,8 @@ pub fn is_passed(
         && (!Files::is_default_name(target) || files.of_user.iter().all(|path| was_read(path)))
 }
 
-/// Warnings for the services that no host runs, while a project with the same services does.
+/// Warns about services that no host runs, if a differently named project with the same services
+/// does run them.
 pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
     let project = plan.project;
     if project.has_explicit_name {
@@ -163,7 +170,8 @@ pub fn other_projects(plan: &Plan<'_>) -> Vec<Problem> {
         .keys()
         .all(|name| !plan.runs_elsewhere(name));
     for (name, service) in &project.services {
-        // A service may be left out on purpose, as in staging. So later calls name only those that this host needs.
+        // A service may be left out on purpose, as in staging. So after the first run, warn only
+        // about services that this host needs.
         let is_wanted = match plan.placement.stand_ins.get(name) {
             Some(stand_in) if stand_in.has_check || service.is_stateful() => true,
             _ if plan.local.contains(name.as_str()) && !service.is_stateful() => false,

@@ -1,4 +1,4 @@
-//! The existing containers of a plan, and the guessed settings that they keep. Pure.
+//! Looks up a plan's existing containers, and the inferred settings that they keep.
 
 use docker::RestartPolicy;
 use net::linux::stand_in::port_text;
@@ -16,7 +16,7 @@ impl<'a> Plan<'a> {
         all.filter(move |container| container.service == name)
     }
 
-    /// The newest container of a service of the override file.
+    /// The newest container of a service in the override file, which may be a stand-in.
     pub fn container(&self, name: &str) -> Option<&'a LocalContainer> {
         let own = self.containers_of(name);
         own.max_by_key(|container| &container.created)
@@ -56,7 +56,8 @@ impl<'a> Plan<'a> {
                     .saved_containers
                     .iter()
                     .any(|saved| saved.id == container.id);
-                // Without a record, a running container may have got its policy from `docker update`.
+                // Without a record of `sidecar down`, a running container's policy may come from
+                // `docker update`.
                 let is_resumed = if container.is_running {
                     was_taken_down
                 } else {
@@ -105,7 +106,7 @@ impl<'a> Plan<'a> {
                     is_worker: self.project.is_worker(name),
                 },
             };
-            // The label would hide a check that the user has added.
+            // The worker label would hide a health check that the user has added.
             let is_worker = guesses.is_worker && !self.project.services[name].has_check();
             self.placement.guesses.insert(
                 name.to_owned(),

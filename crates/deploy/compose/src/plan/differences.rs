@@ -1,6 +1,7 @@
-//! Notes on the differences from one host that follow from having several, as far as the Compose file shows them. Pure.
+//! Notes on how running on several hosts differs from running on one, as far as the Compose file
+//! shows. Does no I/O.
 //!
-//! They refuse nothing.
+//! These notes never block a deploy.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +14,13 @@ use crate::{
 };
 
 const FTP_PORT: u16 = 21;
-/// Parts of the flags and variables that list the members of a cluster.
+/// Substrings of flags and variables that list a cluster's members.
 const CLUSTER_WORDS: [&str; 11] = [
     "cluster", "join", "master", "node", "peer", "quorum", "replica", "routes", "seed", "sentinel",
     "slave",
 ];
-/// Parts of the names of variables that list the proxies whose `X-Forwarded-For` an application believes.
+/// Substrings of variable names that list the proxies whose `X-Forwarded-For` an application
+/// trusts.
 const TRUSTED_PROXY_WORDS: [[&str; 2]; 6] = [
     ["TRUST", "PROX"],
     ["KNOWN", "PROX"],
@@ -27,7 +29,7 @@ const TRUSTED_PROXY_WORDS: [[&str; 2]; 6] = [
     ["REAL_IP", "FROM"],
     ["PROXY", "WHITELIST"],
 ];
-/// The way to do without stand-ins.
+/// Advice on how to bypass stand-ins.
 const DIRECT: &str = "run it on the same host as its clients, with the label SidecarDirect=true";
 
 pub fn notes(plan: &Plan<'_>) -> Vec<String> {
@@ -40,7 +42,8 @@ pub fn notes(plan: &Plan<'_>) -> Vec<String> {
     notes
 }
 
-/// An application looks up the name of its proxy, and compares the result with the address of each client.
+/// Warns if an application trusts its reverse proxy by hostname. It compares that name's address
+/// with each client's, which fails behind a stand-in.
 pub fn trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
     let project = plan.project;
     for (variable, value) in &project.services[name].environment {
@@ -71,7 +74,8 @@ pub fn trusted_proxy(plan: &Plan<'_>, name: &str) -> Option<String> {
     None
 }
 
-/// An allow list may be in any file, but it needs callers with fixed addresses.
+/// Warns about IP allow lists. They can be in any file, so callers with static addresses are taken
+/// as the sign of one.
 fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut callers = Vec::new();
@@ -97,7 +101,8 @@ fn allow_lists(plan: &Plan<'_>) -> Option<String> {
     })
 }
 
-/// The members of a cluster may pass on the addresses from which they are called. Services of a built image are the user's own.
+/// Warns about clustered services, whose members may exchange the addresses that they are called
+/// from. Locally built images are the user's own code, and are skipped.
 fn clusters(plan: &Plan<'_>) -> Option<String> {
     let project = plan.project;
     let mut members = BTreeSet::new();
@@ -134,7 +139,8 @@ fn clusters(plan: &Plan<'_>) -> Option<String> {
         })
 }
 
-/// A worker also names the server whose image it shares, but not in a setting for a cluster.
+/// Whether a service refers to `host` in a clustering setting. A worker also refers to the server
+/// whose image it shares, but not in such a setting.
 fn names_as_peer(service: &ComposeService, host: &str) -> bool {
     let variables = service
         .environment

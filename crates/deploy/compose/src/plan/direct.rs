@@ -7,12 +7,12 @@
 use crate::plan::Plan;
 
 impl Plan<'_> {
-    /// Whether a service runs here with the label.
+    /// Whether a service runs on this host with the label `SidecarDirect`.
     pub(crate) fn is_direct(&self, name: &str) -> bool {
         self.local.contains(name) && self.project.services[name].is_direct()
     }
 
-    /// Whether it does so before the plan.
+    /// Whether the service's existing container has the label `SidecarDirect`.
     pub(crate) fn was_direct(&self, name: &str) -> bool {
         self.containers_of(name)
             .any(|own| own.is_direct && !own.is_stand_in)

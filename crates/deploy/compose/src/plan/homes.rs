@@ -16,12 +16,13 @@ impl<'a> Plan<'a> {
                 && !instance.is_gone()
                 && instance.project.as_ref().is_some_and(|part| !part.data)
         };
-        // The image may have a volume, which only its instances show.
+        // The image may declare a volume, which only the service's instances reveal.
         let may_have_volume = !self.cluster.instances.iter().any(is_without_data);
         (service.persistence(may_have_volume) == Persistence::Stateful).then_some(home)
     }
 
-    /// The same, if that is another host and the service would have other data here.
+    /// Like [`Plan::home`], but only if the home is another host and the service would have
+    /// separate data here.
     pub fn home_elsewhere(&self, name: &str) -> Option<&'a Home> {
         let home = self.home(name).filter(|_| self.is_announced(name))?;
         (home.host != self.cluster.hostname).then_some(home)
@@ -32,8 +33,9 @@ impl<'a> Plan<'a> {
         !self.cluster.is_guest && !self.project.is_job(name)
     }
 
-    /// Instances on other hosts that have other data than this host would have, unless this host has the home. Without a
-    /// recorded one, that is the host of the oldest instance.
+    /// Returns the instances on other hosts whose data differs from what this host would have,
+    /// unless this host is the home. Without a recorded home, the oldest instance's host counts as
+    /// the home.
     pub fn other_copies(&self, name: &str) -> Vec<&'a Instance> {
         if self.cluster.is_guest {
             return Vec::new();
@@ -60,12 +62,14 @@ impl<'a> Plan<'a> {
         if let Some(home) = self.home(name) {
             return Some(&*home.host).filter(|host| *host != self.cluster.hostname);
         }
-        // What an earlier release or agent took for data is of no account any more.
+        // If no running instance has data, ignore what an earlier release or agent classified as
+        // data.
         let mut running = self.elsewhere(name).peekable();
         if running.peek().is_some() && !running.any(has_data) {
             return None;
         }
-        // The record of a removed instance outlasts `sidecar down --volumes`, and so may a stand-in's memory of it.
+        // A removed instance's record survives `sidecar down --volumes`, and so may a stand-in's
+        // `data_host`.
         let has_deleted = |host: &str| {
             let inventory = self.cluster.inventories.of(host);
             inventory.is_some_and(|inventory| !self.has_trace(name, inventory))
@@ -89,7 +93,8 @@ impl<'a> Plan<'a> {
             || self.trace(name, inventory).is_some()
     }
 
-    /// What an inventory shows of a service, under this name or one that the file no longer has.
+    /// Returns an inventory's entry for a service, under its current name or one that the Compose
+    /// file no longer has.
     pub(crate) fn trace(&self, name: &str, inventory: &Inventory) -> Option<DataService> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_meant = |other: &&DataService| {
@@ -117,7 +122,8 @@ impl<'a> Plan<'a> {
         if let Some(latest) = meant.max_by_key(|other| (other.is_running, other.last_run)) {
             return Some(latest.clone());
         }
-        // Only volumes outlast a plain `down`. One that the file has dropped may be that of any service.
+        // Only volumes survive `docker compose down`. A volume dropped from the Compose file may
+        // belong to any service.
         let may_be_own = |volume: &String| {
             let source = MountSource::Volume(volume.clone());
             let is_spare = inventory.services.is_empty() && !project.mounts(&source);
@@ -135,7 +141,7 @@ impl<'a> Plan<'a> {
             })
     }
 
-    /// The home of a service, which the file need not have any more.
+    /// The recorded home of a service, even one that is no longer in the Compose file.
     pub(crate) fn recorded_home(&self, name: &str) -> Option<&'a String> {
         Some(&self.home_record(name)?.host)
     }

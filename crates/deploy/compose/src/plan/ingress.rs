@@ -32,7 +32,8 @@ impl Plan<'_> {
         label.and_then(parse_switch) == Some(true)
     }
 
-    /// Elsewhere the label is ignored, since one file serves laptops too, and one anchor several services.
+    /// Whether a service publishes ports on a cluster host. Otherwise `SidecarIngress` is ignored,
+    /// since laptops use the same file, and services may share a YAML anchor.
     pub(crate) fn publishes_for_cluster(&self, name: &str) -> bool {
         let service = self.project.services.get(name);
         !self.cluster.is_guest
@@ -41,7 +42,8 @@ impl Plan<'_> {
                 .is_some_and(|service| !service.ports.is_empty() && !service.has_no_replicas())
     }
 
-    /// The reason why a stand-in would not lead to all published ports of a service.
+    /// Returns the reason, if any, why an ingress could not forward all of a service's published
+    /// ports.
     pub(crate) fn obstacle_to_ingress(&self, name: &str) -> Option<String> {
         let (project, service) = (self.project, &self.project.services[name]);
         let count = service.declared_ports().len() + project.implied_ports(name).len();

@@ -1,7 +1,8 @@
-//! The links by which the names of services lead to their stand-ins. Pure.
+//! The container links that make service names resolve to their stand-ins. Does no I/O.
 //!
-//! Compose gives a local container the name of its service, and only a link takes precedence over that. A link leads to a
-//! *target*: an alias of stand-ins, here without the suffix of the project.
+//! Compose gives a local container its service's name, and only a link takes precedence over that.
+//! A link points to a *target*: a network alias of stand-ins, shown here without the project
+//! suffix.
 //!
 //! | target | alias of | used for |
 //! |---|---|---|
@@ -15,16 +16,16 @@ use crate::{
     project::targets::{alias, by_name, sides},
 };
 
-/// The meaning of a host name for one caller.
+/// What a hostname resolves to for one caller.
 #[derive(Debug, Default)]
 pub(crate) struct Meaning<'a> {
     /// The services that have the name.
     pub(crate) services: BTreeSet<&'a str>,
-    /// The target in a new container; `None` if the name is left to Docker.
+    /// The link target for a new container, or `None` if Docker's DNS resolves the name.
     pub(crate) target: Option<String>,
 }
 
-/// The names by which a service can call services other than jobs.
+/// Returns the hostnames under which `caller` can reach services other than jobs.
 pub(crate) fn meanings<'a>(plan: &Plan<'a>, caller: &'a str) -> BTreeMap<&'a str, Meaning<'a>> {
     let (project, service) = (plan.project, &plan.project.services[caller]);
     let is_shared = |network: &str| service.networks.contains_key(network);
@@ -89,8 +90,8 @@ pub(crate) fn link_aliases(plan: &Plan<'_>, name: &str, network: &str) -> Vec<St
     aliases
 }
 
-/// Whether links lead to the stand-in in the place of a service. So it is on a guest, and with a container of 0.4.0, whose
-/// address the callers may have cached.
+/// Whether links point to the stand-in that replaces a service, rather than to one beside it. That
+/// applies on a guest, and to a 0.4.0 container whose address callers may have cached.
 pub(crate) fn is_linked_in_place(plan: &Plan<'_>, name: &str) -> bool {
     let has_target = plan
         .lasting(name)
@@ -107,7 +108,8 @@ pub(crate) fn called_stand_in(plan: &Plan<'_>, name: &str) -> Option<String> {
     }
 }
 
-/// A container of 0.4.0 is not recreated for them.
+/// Whether a service's stand-in has the `NAME.by-name` aliases. A 0.4.0 container is not recreated
+/// just to add them.
 fn has_named_targets(plan: &Plan<'_>, name: &str) -> bool {
     let container = match plan.doubles.contains(name) {
         true => plan.lasting(&plan.double_of(name)),

@@ -1,8 +1,9 @@
-//! The role of each service of a project on this host. Pure.
+//! Decides the role of each of a project's services on this host. Does no I/O.
 //!
-//! Callers go through a stand-in, so that they reach the instances of all hosts. Each service with a caller here is *doubled*:
-//! it has a stand-in beside it, which stays in every move, and so keeps its address. If the service runs elsewhere, a second
-//! stand-in takes its place, for `depends_on`, reverse proxies and containers without links.
+//! Callers connect through a stand-in, so that they reach the instances on all hosts. Each service
+//! with a local caller is *doubled*: it gets a stand-in beside it, which survives every move and so
+//! keeps its IP address. If the service runs elsewhere, a second stand-in replaces it, for
+//! `depends_on`, reverse proxies and containers without links.
 //!
 //! A service with the label `SidecarDirect` is the [exception](direct) on its own host.
 //!
@@ -41,17 +42,18 @@ pub struct ClusterFacts {
     pub hostname: String,
     /// Whether this host is a guest.
     pub is_guest: bool,
-    /// Whether the agent takes the locks of jobs.
+    /// Whether the agent supports job locks.
     pub has_locks: bool,
-    /// The engine of this host.
+    /// The kind of container engine on this host.
     pub engine: EngineKind,
     pub status: AgentStatus,
     pub instances: Vec<Instance>,
-    /// `None` if the agent is of an earlier version.
+    /// The recorded homes, or `None` if the agent is too old to record them.
     pub homes: Option<Homes>,
     /// The warning about agents that are too old to record homes.
     pub older_agents: Option<Problem>,
-    /// Empty unless a service comes to this host, or may have finished on another.
+    /// The hosts' inventories of this project. Fetched only if a service moves to this host or may
+    /// have finished on another.
     pub inventories: Inventories,
 }
 
@@ -74,47 +76,51 @@ pub struct Plan<'a> {
     pub containers: &'a [LocalContainer],
     /// The containers that were removed by `sidecar down` or after it. They have only the saved fields.
     removed_containers: Vec<LocalContainer>,
-    /// The mount sources of data on this host before the plan.
+    /// The mount sources that held data on this host before the plan.
     pub records: Vec<MountRecord>,
     /// Services that run here: the chosen ones, and the jobs that they wait for.
     pub local: BTreeSet<&'a str>,
-    /// Services that a later stage brings here with their data. Only their callees get stand-ins already.
+    /// Services that a later stage moves here with their data. For now, only their callees get
+    /// stand-ins.
     arriving: BTreeSet<&'a str>,
-    /// Services of profiles that stay as they are, for `docker compose run`.
+    /// *Tools*: profile services that are left unchanged, for `docker compose run`.
     pub tools: BTreeSet<&'a str>,
-    /// Services that would be tools on the host of another service, each with that one.
+    /// Tools that must run on another service's host, each mapped to that service.
     pub remote_tools: BTreeMap<&'a str, &'a str>,
     /// Doubled services whose stand-in has a container.
     pub(crate) doubles: BTreeSet<&'a str>,
-    /// Services of the override file whose containers `up` recreates, each with the reason if this command causes that.
+    /// Services whose containers `up` recreates, each with the reason if sidecar is the cause.
     pub recreated: BTreeMap<&'a str, Option<Drawback>>,
-    /// Compose's hash of each service, with the settings that its container may keep.
+    /// Compose's config hash of each service, computed with the settings that its container may
+    /// keep.
     pub(crate) hashes: BTreeMap<String, String>,
-    /// Drawbacks of the containers that stay.
+    /// Drawbacks of the containers that are not recreated.
     pub drawbacks: Vec<(&'a str, Drawback)>,
     pub placement: Placement,
-    /// Empty at the first call.
+    /// The previous placement; empty on the first run.
     pub previous: Placement,
-    /// `None` unless `sidecar up` runs the command.
+    /// The stage, if `sidecar up` is running the command.
     pub stage: Option<Stage>,
-    /// The services of which a move has left an unfinished copy on this host.
+    /// The services for which a move left an unfinished copy of data on this host.
     pub(crate) unfinished_copies: Vec<&'a str>,
 }
 
-/// A drawback of the settings that a container has.
+/// A problem that a container has if it keeps its current settings.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Drawback {
-    /// This name leads to the wrong service, or to none.
+    /// This hostname resolves to the wrong service, or not at all.
     WrongLink(String),
-    /// This service gets another address, and its old one may pass to any other.
+    /// This callee gets a new IP address, and any other service may take its old one.
     NewAddress(String),
-    /// It calls this service without the lasting stand-in.
+    /// The container calls this service directly instead of through its stand-in.
     NoLink(String),
-    /// It calls this service, which has the label `SidecarDirect`, through the stand-in.
+    /// The container calls this service through a stand-in, although it has the label
+    /// `SidecarDirect`.
     Detour(String),
-    /// Another service names this port of it, which the cluster does not know.
+    /// Another service refers to this port of the container, but the cluster does not know the
+    /// port.
     UnknownPort(String),
-    /// It depends on this stand-in, with which an earlier Compose recreates it.
+    /// The container depends on this stand-in, so an older Compose recreates both together.
     Dependency(String),
 }
 
@@ -213,7 +219,8 @@ impl<'a> Plan<'a> {
         for name in self.project.service_names() {
             let has_container =
                 self.local.contains(name) || self.placement.stand_ins.contains_key(name);
-            // A container with data may keep its link to a direct service, and an old one may return.
+            // A stateful container may keep its link to a direct service, and a rollback may
+            // restore an old container.
             let may_be_linked =
                 !self.is_direct(name) || self.container(&self.double_of(name)).is_some();
             if has_container
@@ -229,17 +236,17 @@ impl<'a> Plan<'a> {
         }
     }
 
-    /// Whether a service has its own program on this host, as a local service or as a tool.
+    /// Whether a service itself runs on this host, as a local service or as a tool.
     pub(crate) fn is_here(&self, name: &str) -> bool {
         self.local.contains(name) || self.tools.contains(name)
     }
 
-    /// The services for which this host has stand-ins.
+    /// The services that need stand-ins on this host for their calls.
     fn callers(&self) -> impl Iterator<Item = &'a str> {
         self.local.union(&self.tools).chain(&self.arriving).copied()
     }
 
-    /// Whether one of them can call this service.
+    /// Whether any service in [`Plan::callers`] can call this service.
     fn has_caller(&self, name: &str) -> bool {
         let mut callees = self
             .callers()
@@ -252,8 +259,9 @@ impl<'a> Plan<'a> {
         self.is_direct(name) || (self.cluster.is_guest && self.local.contains(name))
     }
 
-    /// Whether a service is a job of the cluster for which a service of this guest waits. A migration of a laptop's branch must
-    /// not change the cluster's database unasked.
+    /// Whether a service is a cluster job that one of this guest's services depends on. It is
+    /// skipped, so that a migration from a laptop's branch cannot change the cluster's database by
+    /// accident.
     pub fn is_skipped_job(&self, name: &str) -> bool {
         let mut local = self
             .local
@@ -328,7 +336,8 @@ impl<'a> Plan<'a> {
         names.map(String::as_str).filter(is_unplaced).collect()
     }
 
-    /// Whether another host has chosen a service that leaves no instance when it is done.
+    /// Whether the service is placed on another host and may have exited there, leaving no
+    /// instance.
     fn may_have_finished(&self, name: &str) -> bool {
         let others = self.cluster.other_inventories();
         self.project.may_end(name)
@@ -344,7 +353,7 @@ impl<'a> Plan<'a> {
         all.filter(move |instance| instance.project.is_some() && instance.hostname != *host)
     }
 
-    /// The same without removed instances.
+    /// Instances of a service on other hosts, excluding removed ones.
     pub fn elsewhere(&self, name: &str) -> impl Iterator<Item = &'a Instance> + use<'a> {
         self.other_instances(name)
             .filter(|instance| !instance.is_removed())
@@ -359,13 +368,14 @@ impl<'a> Plan<'a> {
         self.project.services.keys()
     }
 
-    /// Decides on the stand-in for a service of other hosts; `None` if nothing here has a use for one.
+    /// Decides the stand-in for a remote service. Returns `None` if nothing on this host needs one.
     fn stand_in(&self, name: &'a str) -> Option<StandInPlacement> {
         let (project, service) = (self.project, &self.project.services[name]);
         let is_awaited = self
             .callers()
             .any(|caller| project.services[caller].depends_on.contains_key(name));
-        // A host without services has stand-ins for all. It adds none for the moment before its first service arrives.
+        // A host without services has stand-ins for all of them, but adds none just before its
+        // first service arrives.
         let serves_all = self.local.is_empty()
             && (self.arriving.is_empty() || self.previous.stand_ins.contains_key(name));
         let has_foreign_callers =
@@ -374,7 +384,8 @@ impl<'a> Plan<'a> {
             return None;
         }
         let is_running = self.runs_elsewhere(name);
-        // `up --wait` waits for every check, so a service that may never run gets one only if it is needed.
+        // `up --wait` waits for every health check, so a service that may never run gets one only
+        // if needed.
         let new = || StandInPlacement {
             has_check: is_running,
             ..StandInPlacement::default()
@@ -394,7 +405,7 @@ impl<'a> Plan<'a> {
         Some(stand_in)
     }
 
-    /// Words a fix for the command that the user typed.
+    /// Returns the helper that words suggested fixes for the command that the user ran.
     pub fn advice(&self) -> Advice {
         Advice::for_stage(self.stage.as_ref())
     }
@@ -438,7 +449,8 @@ fn with_jobs<'a>(project: &'a Project, mut open: Vec<&'a str>) -> BTreeSet<&'a s
     all
 }
 
-/// The names stay while all of them exist, so that a new service changes no label.
+/// Returns the service names announced to the cluster. The previous list is kept while all its
+/// services exist, so adding a service changes no label.
 fn announced(project: &Project, previous: &Placement) -> BTreeSet<String> {
     let earlier = &previous.announced;
     if !earlier.is_empty()

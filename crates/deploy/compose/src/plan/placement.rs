@@ -1,4 +1,5 @@
-//! The head of an override file, by which the command knows the file as its own and repeats its decisions.
+//! The placement in the header of an override file, by which sidecar recognises the file and
+//! repeats its decisions.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -12,10 +13,11 @@ use crate::{
     rules::CheckId,
 };
 
-/// Beginning of the line with the placement. A later format needs to read this one.
+/// Prefix of the line that holds the placement. Later formats must still read this one.
 const MARK: &str = "# sidecar-compose-1: ";
 
-/// Decisions of one call. The next call keeps as many as it can, since Compose recreates each container whose settings change.
+/// The decisions of one run. The next run keeps as many as it can, since Compose recreates each
+/// container whose settings change.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Placement {
@@ -24,7 +26,8 @@ pub struct Placement {
     /// `sidecar up` is known to belong to a single project.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub sets_name: bool,
-    /// The directory of the first file, which `sidecar up` has to find after a `down` too.
+    /// The directory of the first Compose file, which `sidecar up` must be able to find even after
+    /// a `down`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub directory: Option<String>,
     /// The names of the Compose files and env files.
@@ -41,22 +44,25 @@ pub struct Placement {
     pub(crate) direct: BTreeSet<String>,
     /// Services that a stand-in replaces.
     pub stand_ins: BTreeMap<String, StandInPlacement>,
-    /// Guesses in the settings of the local services and tools. A container does not tell them from those of its image.
+    /// Inferred settings of the local services and tools. They are stored because a container does
+    /// not distinguish them from its image's settings.
     pub(crate) guesses: BTreeMap<String, Guesses>,
     /// Services with data that the user wants here although another host runs them.
     pub copies: BTreeSet<String>,
     /// Profiles that the user has given with `--profile`. Version 0.4.0 lacks the key.
     pub profiles: Option<BTreeSet<String>>,
-    /// Services of active profiles that version 0.4.0 has run here without a name. They do so until they are named once.
+    /// Services in active profiles that version 0.4.0 ran here without being named. They keep
+    /// running until they are named once.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub kept_tools: BTreeSet<String>,
     /// Services that the user has given the mode `http`.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub http: BTreeSet<String>,
-    /// Whether the last containers have shown that the user names the file in each command.
+    /// Whether the last containers showed that the user passes the override file in each Compose
+    /// command.
     pub is_passed: bool,
-    /// Whether `COMPOSE_FILE` or `sidecar deploy` has named the file for the present containers. They then show nothing about
-    /// the next command.
+    /// Whether `COMPOSE_FILE` or `sidecar deploy` passed the override file for the current
+    /// containers, which then say nothing about the user's next command.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub was_listed: bool,
     /// Named services that the Compose file lacks now, as after a rollback. They are chosen again when they return.
@@ -71,7 +77,7 @@ pub struct Placement {
     /// Failed checks that the user has overridden.
     #[serde(skip_serializing_if = "BTreeSet::is_empty", rename = "overruled")]
     pub(crate) overridden: BTreeSet<CheckId>,
-    /// The same as sentences, which are all that version 0.4.0 writes and reads.
+    /// The overridden checks as sentences, the only form that version 0.4.0 reads and writes.
     #[serde(rename = "insisted")]
     pub(crate) overridden_sentences: BTreeSet<String>,
 }
@@ -80,7 +86,7 @@ pub struct Placement {
 #[serde(default)]
 pub struct StandInPlacement {
     pub has_check: bool,
-    /// Whether it starts without the profiles of its service.
+    /// Whether the stand-in starts even if its service's profiles are not enabled.
     pub is_active: bool,
     /// Host on which its service had data when this host last saw it. The cluster forgets a stopped instance.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -90,7 +96,7 @@ pub struct StandInPlacement {
     pub image_ports: BTreeSet<String>,
 }
 
-/// Settings of a service that follow from the other services.
+/// Settings of a service that are inferred from the other services.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub(crate) struct Guesses {
@@ -103,7 +109,8 @@ pub(crate) struct Guesses {
 }
 
 impl Placement {
-    /// Returns `None` for a file that this command has not made.
+    /// Parses the placement from an override file. Returns `None` if sidecar did not write the
+    /// file.
     pub fn of_file(text: &str) -> Option<Self> {
         let placement = text.lines().find_map(|line| line.strip_prefix(MARK))?;
         sys::json::decode(placement).ok()
@@ -178,7 +185,8 @@ impl Placement {
             || sentence.is_some_and(|sentence| self.overridden_sentences.contains(&sentence))
     }
 
-    /// Warns of a call that forgets `-f`, and so would replace production by the developers' settings.
+    /// Warns if the Compose files differ from the previous run's. A forgotten `-f` would replace
+    /// production settings with development ones.
     pub fn change_of_files(&self, files: &[String]) -> Option<Problem> {
         (!self.files.is_empty() && self.files != files).then(|| {
             Problem::warning(

@@ -1,4 +1,4 @@
-//! The services in profiles. Pure.
+//! Decides the role of services in Compose profiles. Does no I/O.
 //!
 //! | service | on a host that has not named it |
 //! |---|---|
@@ -17,8 +17,8 @@ impl<'a> Plan<'a> {
         self.is_in_use(name) || (self.was_active(name) && self.successor(name).is_none())
     }
 
-    /// The service that has taken over a name of this one, as after a change from the profile `cpu` to `gpu`. A stand-in of
-    /// the former would get half of the calls.
+    /// Returns the service that took over one of this service's hostnames, as after switching from
+    /// the profile `cpu` to `gpu`. A stand-in for the old service would get half of the calls.
     pub fn successor(&self, name: &str) -> Option<&'a str> {
         if self.is_in_use(name) || !self.was_active(name) {
             return None;
@@ -28,7 +28,7 @@ impl<'a> Plan<'a> {
         others.find(|other| !project.host_names(other).is_disjoint(&names) && self.is_in_use(other))
     }
 
-    /// Divides the commands into tools, and those that need another host.
+    /// Sorts the one-off commands into local tools and those that need another host.
     pub(crate) fn find_tools(&mut self) {
         let commands = self.commands();
         self.tools.clone_from(&commands);
@@ -46,7 +46,7 @@ impl<'a> Plan<'a> {
     pub fn host_hint(&self, name: &str) -> String {
         let project = self.project;
         let needed = self.remote_tools.get(name).copied().unwrap_or(name);
-        // The cluster knows no jobs, but the services that wait for them.
+        // Jobs are not in the catalog, so look for the services that depend on them.
         let waiting = project
             .services
             .iter()
@@ -69,10 +69,11 @@ impl<'a> Plan<'a> {
         service.is_enabled() || self.is_wanted(name) || self.runs_elsewhere(name)
     }
 
-    /// Compose replaces only the containers of active services, so a service stays active.
+    /// Whether a service was active before. It then stays active, because Compose replaces only the
+    /// containers of active services.
     fn was_active(&self, name: &str) -> bool {
         let stand_in = self.previous.stand_ins.get(name);
-        // A tool has targets, and may run.
+        // A running container with link targets may be a tool, so it does not count.
         let has_container = self.container(name).is_some_and(|container| {
             container.is_running
                 && (container.is_stand_in
@@ -111,8 +112,8 @@ impl<'a> Plan<'a> {
         &commands - &needed.collect()
     }
 
-    /// Whether another service has the address of this one in its settings. One that has run here as a tool stays one, since no
-    /// other host may run it.
+    /// Whether another service's settings contain this service's address. A service that already
+    /// ran here as a tool stays a tool, since no other host may run it.
     fn is_addressed(&self, name: &str) -> bool {
         let (project, hosts) = (self.project, self.project.host_names(name));
         let mut others = project.callees(name).map(|other| &project.services[other]);

@@ -1,7 +1,8 @@
-//! What Compose has already answered. Each start of Compose takes a fifth of a second, and the stages of `sidecar up` repeat
-//! the same questions.
+//! A cache of Compose's output. Starting Compose takes a fifth of a second, and the stages of
+//! `sidecar up` repeat the same queries.
 //!
-//! A question is known by a checksum of all that its answer depends on, so nothing has to be invalidated.
+//! A query's key is a checksum of everything that its output depends on, so the cache needs no
+//! invalidation.
 
 use std::{collections::BTreeMap, fmt, os::unix::fs::MetadataExt as _, path::Path};
 
@@ -9,14 +10,16 @@ use data_encoding::HEXLOWER;
 use ring::digest::{SHA256, digest};
 use serde::{Deserialize, Serialize};
 
-/// Number of answers at which all are forgotten. A stage adds at most five.
+/// Cache capacity. When it is reached, all but the latest entry of each topic are evicted. A stage
+/// adds at most five entries.
 const ANSWERS_MAX: usize = 64;
 
-/// They contain the project's secrets, so most of them exist only in memory.
+/// Cached Compose output. It can contain the project's secrets, so most entries stay in memory
+/// only.
 #[derive(Clone, Default, Serialize, Deserialize)]
 pub struct Answers {
     by_question: BTreeMap<String, Answer>,
-    /// The last question on each topic.
+    /// The key of the latest query on each topic.
     latest: BTreeMap<Topic, String>,
 }
 
@@ -26,7 +29,7 @@ pub(super) struct Answer {
     pub(super) messages: String,
 }
 
-/// The kinds of answers that a host stores for its next deploy.
+/// The kinds of cached output that a host stores on disk for its next deploy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub(super) enum Topic {
     Version,
@@ -54,7 +57,7 @@ impl From<String> for Answer {
 }
 
 impl Question {
-    /// `inputs` are all that the answer depends on.
+    /// Builds a cache key. `inputs` must include everything that the output depends on.
     pub(super) fn new(inputs: &impl Serialize, topic: Option<Topic>) -> Self {
         let checksum = digest(&SHA256, &sys::json::encode(inputs));
         Self {
@@ -80,7 +83,7 @@ impl Answers {
         self.by_question.insert(checksum, answer);
     }
 
-    /// The answers for the next deploy, by their questions.
+    /// Returns the entries to store for the next deploy, by key.
     pub fn to_stored(&self) -> BTreeMap<String, String> {
         let stored = self.latest.values().filter_map(|checksum| {
             Some((
@@ -99,7 +102,8 @@ impl Answers {
     }
 }
 
-/// A text that changes whenever the file at a path, or behind its links, is written or replaced. `None` if there is none.
+/// Returns a fingerprint that changes whenever the file is written or replaced, following symlinks.
+/// `None` if the file does not exist.
 pub(crate) fn stamp(path: &Path) -> Option<String> {
     let file = path.metadata().ok()?;
     Some(format!(

@@ -1,4 +1,4 @@
-//! The files of a project, as Compose finds them, and the place of the override file among them.
+//! Finds a project's Compose files as Compose does, and chooses the path of the override file.
 
 use std::{
     env, fs, io,
@@ -19,13 +19,13 @@ use crate::{
 };
 
 const OWN_NAME: &str = "compose.override.yaml";
-/// Beginning of the name of an override file that Compose does not read by default.
+/// Name prefix of an override file that Compose does not read by default.
 const OTHER_NAME: &str = "compose.sidecar";
 const FILE_BYTES_MAX: u64 = 16 << 20;
 
 #[derive(Debug)]
 pub struct Files {
-    /// Files of the project without those of this command. There is at least one.
+    /// The user's Compose files, without sidecar's override file. Never empty.
     pub of_user: Vec<PathBuf>,
     pub selection: Selection,
     pub directory: PathBuf,
@@ -36,7 +36,7 @@ pub struct Files {
     has_forwarded_variables: bool,
 }
 
-/// Way in which the user tells Compose the files.
+/// How the user selects the Compose files.
 #[derive(Debug, PartialEq, Eq)]
 pub enum Selection {
     DefaultNames,
@@ -45,11 +45,11 @@ pub enum Selection {
     Variable(Vec<PathBuf>),
 }
 
-/// The file that the command writes.
+/// The override file that sidecar writes.
 #[derive(Debug)]
 pub struct OverrideFile {
     pub path: PathBuf,
-    /// `None` if it does not exist.
+    /// The placement in the existing file, or `None` if there is no file yet.
     pub previous: Option<Placement>,
 }
 
@@ -170,7 +170,7 @@ impl Files {
             .collect()
     }
 
-    /// The files of the user, and this one after them.
+    /// Returns the user's files, followed by `last`.
     pub fn with(&self, last: &Path) -> Vec<PathBuf> {
         [&self.of_user[..], &[last.to_owned()]].concat()
     }
@@ -186,7 +186,7 @@ impl Files {
         self.selection == Selection::DefaultNames && self.of_user.len() > 1
     }
 
-    /// Whether Compose needs a flag to read this file, as far as its place shows.
+    /// Whether Compose needs `-f` to read this file, judging by its name and location.
     pub fn needs_flag(&self, target: &OverrideFile) -> bool {
         match self.selection {
             Selection::DefaultNames => {
@@ -230,14 +230,14 @@ impl Files {
     }
 }
 
-/// The name under which a process writes the next override file.
+/// The temporary name under which a process writes the new override file.
 pub(crate) fn draft_name(process: &str) -> String {
     format!(".{OTHER_NAME}-{process}.yaml")
 }
 
 impl OverrideFile {
-    /// Labels in the text may have the values of variables. So it gets the owner and mode of their file, and is private if
-    /// they come from a shell.
+    /// Writes `text` under a temporary name. Its labels may contain variable values, so it gets the
+    /// env file's owner and mode, or is private if variables were forwarded from a shell.
     pub fn draft(&self, text: &str, files: &Files) -> Result<Draft, Error> {
         let name = draft_name(&std::process::id().to_string());
         let write = || -> io::Result<Draft> {
@@ -248,7 +248,7 @@ impl OverrideFile {
                 model.mode() & DEFAULT_MODE
             };
             let mut draft = Draft::create(self.path.with_file_name(name), mode)?;
-            // Only root can do this, and only root needs it.
+            // Ignore failure: only root can change the owner, and only root needs to.
             let _ = draft.copy_owner(&model);
             draft.write(text.as_bytes())?;
             Ok(draft)
@@ -274,7 +274,8 @@ fn placement_in(path: &Path) -> Option<Placement> {
     Placement::of_file(&user_file::read(path, FILE_BYTES_MAX).ok()?)
 }
 
-/// Whether this command has written a file, or is expected to: `COMPOSE_FILE` may name it before it exists.
+/// Whether a file is sidecar's override file, or will be: `COMPOSE_FILE` may name it before it
+/// exists.
 fn is_own(path: &Path) -> bool {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     placement_in(path).is_some() || (name.starts_with(OTHER_NAME) && !path.exists())

@@ -1,4 +1,5 @@
-//! The files that make up the installed Compose. While they stay the same, so do its version and its hashes.
+//! Fingerprints the installed Compose binaries. While those are unchanged, so are Compose's version
+//! and config hashes.
 
 use std::{env, fs, path::PathBuf};
 
@@ -13,7 +14,8 @@ const PLUGIN_DIRECTORIES: [&str; 4] = [
     "/usr/libexec/docker/cli-plugins",
 ];
 
-/// Returns the stamps of all programs that may be Compose; `None` if it may be somewhere else, as in a snap.
+/// Returns the fingerprints of all binaries that may be Compose, or `None` if it may be installed
+/// elsewhere, as in a snap.
 pub(super) fn stamps() -> Option<Vec<String>> {
     let own = match env::var_os("DOCKER_CONFIG") {
         Some(directory) => PathBuf::from(directory),

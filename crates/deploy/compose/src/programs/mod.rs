@@ -1,4 +1,5 @@
-//! Calls of Compose, which finds the engine and the project as the user's own commands do.
+//! Runs Compose, which finds the Docker daemon and the project just as it does for the user's own
+//! commands.
 
 pub mod answers;
 pub mod files;
@@ -42,9 +43,10 @@ pub struct Compose {
     line: CommandLine,
     env_files: Vec<PathBuf>,
     answers: Rc<RefCell<Answers>>,
-    /// The stamps of Compose's own files; `None` if they are unknown.
+    /// Fingerprints of the Compose binaries, or `None` if their location is unknown.
     installation: Option<Vec<String>>,
-    /// The stamps of all files from which Compose reads the project. Only `sidecar up` knows these, so other commands ask anew.
+    /// Fingerprints of all files from which Compose reads the project. Only `sidecar up` knows
+    /// these, so other commands do not cache such queries.
     pub(crate) inputs: Option<Vec<String>>,
     /// The `--profile` flags of the commands that the user is advised to run.
     pub profiles: BTreeSet<String>,
@@ -177,7 +179,8 @@ impl Compose {
         active
     }
 
-    /// Reads the project with an override file, which has this text. A Compose of unknown version may ignore `!override`.
+    /// Reads the project with the override file `draft`, whose content is `text`. Also detects a
+    /// Compose of unknown version that ignores `!override`.
     pub async fn validate(
         &self,
         files: &Files,
@@ -207,7 +210,8 @@ impl Compose {
         }
     }
 
-    /// Returns the hash of each service's settings. Compose gets its own output, since version 2.40 would leave out `env_file`.
+    /// Returns each service's config hash. Compose is fed its own `config` output, since version
+    /// 2.40 would otherwise leave out `env_file`.
     pub async fn hashes(&self, validated: &Project) -> Result<BTreeMap<String, String>, Error> {
         let line = self.with(&["-".into()]).with([
             "--profile=*",
@@ -274,7 +278,7 @@ impl Compose {
         Ok(self.ask(question, run).await?.output)
     }
 
-    /// Runs Compose, unless it has answered the question before. A failure is never remembered.
+    /// Runs Compose, unless its output is cached. Failures are never cached.
     async fn ask(
         &self,
         question: Option<Question>,
@@ -292,7 +296,7 @@ impl Compose {
         Ok(answer)
     }
 
-    /// A question whose answer depends on no file of the project.
+    /// Returns the cache key for a query that depends on no project file.
     fn question_to_program(&self, topic: Topic, input: &impl Serialize) -> Question {
         Question::new(
             &(topic, &self.installation, input),
@@ -315,7 +319,8 @@ impl Compose {
         )
     }
 
-    /// The comments of an override file change with each placement, and mean nothing to Compose.
+    /// Returns the cache key for a query about the project. It ignores the override file's
+    /// comments, which change with each placement but do not affect Compose.
     fn question_on_project(
         &self,
         kind: &str,
@@ -326,7 +331,7 @@ impl Compose {
         Some(self.question_on_files(&(kind, self.inputs.as_ref()?, settings), files))
     }
 
-    /// Returns the beginning of a command for the user.
+    /// Returns the Compose command prefix to show to the user.
     pub fn command_line(&self, files: &[PathBuf]) -> String {
         let profiles = self
             .profiles
@@ -335,20 +340,21 @@ impl Compose {
         shell_words::join(&self.with(files).with(profiles).args)
     }
 
-    /// The same for a command of this program, which takes the same flags.
+    /// Like [`Compose::command_line`], but for a `sidecar` subcommand, which takes the same flags.
     pub fn own_command_line(&self, command: &str, files: &[PathBuf]) -> String {
         let line = self.command_line(files);
         let flags = line.find(" -").map_or("", |start| &line[start..]);
         format!("sidecar {command}{flags}")
     }
 
-    /// The program and its flags.
+    /// Returns the Compose command line with a `-f` flag for each file.
     pub fn with(&self, files: &[PathBuf]) -> CommandLine {
         self.line.clone().with(flags("-f", files))
     }
 }
 
-/// The services without their builds, which are no part of a hash, and lead to a scratch directory in the preflight checks.
+/// Returns the services' settings without `build`, which is not part of the hash and points to a
+/// scratch directory during preflight checks.
 fn hashed_settings(project: &Project) -> Value {
     let mut document: Value = sys::json::decode(&project.document).unwrap_or_default();
     let mut services = document["services"].take();

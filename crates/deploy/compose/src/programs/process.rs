@@ -13,7 +13,8 @@ use crate::files::Environment;
 
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
 
-/// A program with its arguments. Variables stay out of those, where every user could read them.
+/// A command with its arguments and environment. Variables are never passed as arguments, which
+/// every user could read.
 #[derive(Debug, Clone, Default)]
 pub struct CommandLine {
     pub args: Vec<String>,
@@ -39,20 +40,21 @@ impl CommandLine {
     }
 }
 
-/// Runs a program with this input. Returns its output, or the reason for its failure.
+/// Runs a command with `input` on stdin. Returns its stdout, or the reason for its failure.
 pub(crate) async fn run(line: &CommandLine, input: &[u8]) -> Result<String, String> {
     let output = within_timeout(line.command(), input).await?;
     Ok(String::from_utf8_lossy(&output.stdout).into_owned())
 }
 
-/// Runs a program, and returns its output followed by its messages.
+/// Runs a command, and returns its stdout followed by its stderr.
 pub(crate) async fn run_for_messages(line: &CommandLine, input: &[u8]) -> Result<String, String> {
     let output = within_timeout(line.command(), input).await?;
     let both = [output.stdout, output.stderr].concat();
     Ok(String::from_utf8_lossy(&both).into_owned())
 }
 
-/// Runs a program that changes containers. It has no time limit, since those of the containers are the user's.
+/// Runs a command that changes containers. It has no timeout, since the user configures the
+/// containers' own timeouts.
 pub(crate) async fn run_to_end(line: &CommandLine) -> Result<(), String> {
     let mut command = line.command();
     // Ctrl-C in a terminal does not reach another process group.

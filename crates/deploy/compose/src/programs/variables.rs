@@ -1,4 +1,4 @@
-//! The variables that steer Compose, such as `COMPOSE_FILE`.
+//! The variables that configure Compose itself, such as `COMPOSE_FILE`.
 
 use std::{
     collections::BTreeSet,
@@ -16,7 +16,8 @@ const FILE_BYTES_MAX: u64 = 16 << 20;
 /// password after a `$`, so the warning is never passed on.
 pub(crate) const UNSET_WARNING: &str = " variable is not set";
 
-/// They may come from the environment or from files, and refer to each other.
+/// Looks up Compose variables, which may come from the environment or from files, and may refer to
+/// each other.
 #[derive(Debug, Default)]
 pub struct Variables {
     /// As given with `--env-file`.
@@ -57,7 +58,7 @@ impl Variables {
                 || files.iter().any(may_name_one))
     }
 
-    /// Returns `None` for an empty one, too.
+    /// Returns a variable's value, or `None` if it is unset or empty.
     pub(crate) fn get(&self, name: &str) -> Option<String> {
         if let Some(Some(value)) = self.forwarded.0.get(name) {
             return Some(value.clone()).filter(|value| !value.is_empty());
@@ -69,7 +70,8 @@ impl Variables {
         value.filter(|value| !value.is_empty())
     }
 
-    /// Whether the user sets the project's name. Compose lists that variable in any case.
+    /// Whether the user sets `COMPOSE_PROJECT_NAME`. Compose's own listing always includes that
+    /// variable.
     pub(crate) fn name_project(&self) -> bool {
         const NAME: &str = "COMPOSE_PROJECT_NAME";
         env::var(NAME)
@@ -89,7 +91,8 @@ impl Variables {
     }
 }
 
-/// A value, such as a certificate, goes on until a line looks like the next variable.
+/// Finds a variable in the output of `config --environment`. A multi-line value, such as a
+/// certificate, continues until a line looks like the next variable.
 fn listed_value(listed: &str, name: &str) -> Option<String> {
     let mut lines = listed.lines();
     let first = lines.find_map(|line| line.strip_prefix(name)?.strip_prefix('='))?;

@@ -1,4 +1,4 @@
-//! A container of the project, as far as decisions depend on it.
+//! The facts about a project's container that deploy decisions depend on.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -26,86 +26,90 @@ use crate::project::{
     targets,
 };
 
-/// Compose starts a container within this time after creating it. Docker counts no restart by hand, or by a reboot.
+/// Compose starts a container within this time of creating it. A later start time reveals a manual
+/// restart or a reboot, which Docker's restart count omits.
 const FIRST_START_DELAY: Duration = Duration::from_secs(20);
 
 /// A container of the project on this host, running or not.
 #[derive(Debug, Clone, Default)]
 pub struct LocalContainer {
-    /// Its ID as an instance.
+    /// The short container ID, which is also its instance ID.
     pub id: String,
     pub name: String,
     pub service: String,
-    /// The number that Compose has given it among the containers of its service.
+    /// Compose's replica number for the container within its service.
     pub(crate) number: String,
     pub is_stand_in: bool,
-    /// Whether it runs, is paused, or waits for a restart.
+    /// Whether the container is running, paused, or waiting for a restart.
     pub is_running: bool,
     pub status: ContainerState,
     pub exit_code: i64,
-    /// Whether it has exited for lack of memory.
+    /// Whether the container was OOM-killed.
     pub(crate) is_out_of_memory: bool,
-    /// Whether its last start is that which followed its creation.
+    /// Whether the container was started only once, right after its creation.
     pub(crate) has_started_once: bool,
-    /// Number of restarts by the engine.
+    /// Number of restarts by Docker's restart policy.
     pub restarts: u64,
     pub restart_policy: RestartPolicy,
     /// The state of its `healthcheck`.
     pub health: HealthState,
-    /// Output of the last run of that check.
+    /// Output of the last `healthcheck` run.
     pub health_output: String,
-    /// The `interval` of its `healthcheck`, until that has run once.
+    /// The `healthcheck` interval, set only until the check has run once.
     pub(crate) first_check_after: Option<Duration>,
-    /// Its label `HealthCheck`.
+    /// The value of the container's `HealthCheck` label.
     pub check_label: Option<String>,
-    /// Its first process, as the engine numbers it.
+    /// The PID of the container's main process, as Docker reports it.
     pub(crate) process: Option<u32>,
     pub has_host_network: bool,
-    /// The TCP ports that its settings or its image expose, and those of them that it publishes.
+    /// The TCP ports that the container's settings or image expose. `published` has those that are
+    /// published on the host.
     pub exposed: BTreeSet<u16>,
     pub published: BTreeSet<u16>,
-    /// The ports and ranges of the host that it asks for, such as `8080/tcp`.
+    /// The host ports and ranges that the container requests, such as `8080/tcp`.
     pub(crate) host_ports: Vec<String>,
     pub image_id: String,
     pub has_writable_mount: bool,
-    /// The mount sources in which it may store data.
+    /// The mounts in which the container may store data.
     pub records: Vec<MountRecord>,
-    /// The variables that tell its program where the data is, such as `PGDATA`, each with that path.
+    /// Variables that point to the data directory, such as `PGDATA`, with their values.
     pub path_variables: Vec<(String, String)>,
     /// A hash of the value of each variable that is not empty.
     pub(crate) variables: BTreeMap<String, u64>,
     /// The source of each bind mount, by its path in the container.
     pub binds: BTreeMap<String, String>,
-    /// Its start if it runs, or else its end; `None` if it has never run.
+    /// The container's start time if it is running, otherwise its exit time. `None` if it has never
+    /// run.
     pub(crate) last_run: Option<Timestamp>,
-    /// ID of a volume for data without a name, such as one that only its image declares.
+    /// The ID of an anonymous data volume, such as one that only the image declares.
     pub anonymous_volume: Option<String>,
-    /// Whether it has the labels that an override file gives to a local service.
+    /// Whether the container has the labels that sidecar's override file adds to a local service.
     pub has_labels: bool,
-    /// The services that these labels announce.
+    /// The project's service names that the container's labels announce to the cluster.
     pub announced: Vec<String>,
     pub is_accepted_copy: bool,
-    /// Time of its creation, in RFC 3339.
+    /// The creation time, in RFC 3339.
     pub created: String,
-    /// The files with which Compose has created it.
+    /// The Compose files from which the container was created.
     pub files: Vec<PathBuf>,
-    /// Compose recreates it when the settings of its service have another hash.
+    /// Compose's config hash. Compose recreates the container when its service's hash differs.
     pub(crate) hash: String,
     pub image: Option<String>,
     pub(crate) entrypoint: Vec<String>,
-    /// The names that an override file has linked, each with its [target](crate::plan::links).
+    /// The hostnames that the override file linked, each with its [target](crate::plan::links).
     pub(crate) links: BTreeMap<String, String>,
-    /// The targets among its aliases.
+    /// The link targets among the container's network aliases.
     pub(crate) targets: BTreeSet<String>,
-    /// Its present addresses.
+    /// The container's current IP addresses.
     pub(crate) addresses: Vec<IpAddr>,
-    /// The addresses in its settings.
+    /// The static IP addresses in the container's settings.
     pub(crate) fixed_addresses: Vec<IpAddr>,
-    /// Whether it has the label that `--http` sets.
+    /// Whether the container has the label `ProxyMode=http`, which `--http` sets.
     pub(crate) is_http: bool,
-    /// Whether it has the label `SidecarDirect`, which a stand-in copies from its service.
+    /// Whether the container has the label `SidecarDirect`, which a stand-in copies from its
+    /// service.
     pub is_direct: bool,
-    /// Its `stop_grace_period`.
+    /// The container's `stop_grace_period`.
     pub(crate) stop_timeout: Option<Duration>,
 }
 
@@ -194,12 +198,12 @@ impl LocalContainer {
         }
     }
 
-    /// Whether Compose has created it without the settings of an override file.
+    /// Whether plain Compose created the container, without sidecar's override file.
     pub fn is_unmanaged(&self) -> bool {
         !self.has_labels && !self.is_stand_in
     }
 
-    /// Whether its program exists now.
+    /// Whether the container's process exists now, so it is not between restarts.
     pub fn is_up(&self) -> bool {
         self.is_running && self.status != ContainerState::Restarting
     }
@@ -208,12 +212,12 @@ impl LocalContainer {
         self.status == ContainerState::Exited && self.exit_code == 0
     }
 
-    /// Whether it has a fixed port or address.
+    /// Whether the container has a fixed host port or a static IP address.
     pub(crate) fn has_fixed_endpoint(&self) -> bool {
         !self.host_ports.is_empty() || !self.fixed_addresses.is_empty()
     }
 
-    /// Whether both need the same name, port or address.
+    /// Whether both containers need the same name, host port or static address.
     pub(crate) fn conflicts_with(&self, other: &Self) -> bool {
         self.name == other.name
             || self
@@ -284,7 +288,7 @@ fn variable_digests(environment: &[String]) -> BTreeMap<String, u64> {
         .collect()
 }
 
-/// The engine gives the year 1 for "never".
+/// Parses a Docker timestamp. Returns `None` for the year 1, which means "never".
 fn time(text: &str) -> Option<Timestamp> {
     text.parse().ok().filter(|time| *time > Timestamp::EPOCH)
 }

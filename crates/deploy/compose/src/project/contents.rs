@@ -1,5 +1,5 @@
-//! Whether a tree of files holds data. Directories alone are none: a mistyped `docker run -v` leaves an empty volume, and an
-//! image may fill it with its own empty directories.
+//! Detects whether a file tree holds data. Directories alone do not count: a mistyped
+//! `docker run -v` leaves an empty volume, and an image may fill it with its own empty directories.
 
 use std::{
     fs::{File, Metadata},
@@ -23,8 +23,8 @@ const TAR_BLOCK_BYTES: usize = 512;
 /// Extensions of the files that log rotation compresses.
 const ROTATED_EXTENSIONS: [&str; 5] = ["bz2", "gz", "xz", "zip", "zst"];
 
-/// Reads the archive of a volume up to its first file. One that breaks off is an error. Only containers write to a volume, so
-/// a `.git` or `.env` in it is data, unlike one in a project directory.
+/// Whether a volume's tar archive contains a file. A truncated archive is an error. Only containers
+/// write to a volume, so unlike in a project directory, a `.git` or `.env` counts as data.
 pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io::Result<bool> {
     let mut header = [0; TAR_BLOCK_BYTES];
     for _ in 0..ENTRIES_MAX {
@@ -37,7 +37,7 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
             text.trim_matches(['\0', ' ']).to_owned()
         };
         let (name, size, kind) = (field(&header[..100]), field(&header[124..136]), header[156]);
-        // A directory, or more fields of the next entry.
+        // These tar entry types are a directory, or extended headers for the next entry.
         if !b"5xgLK".contains(&kind) && !is_placeholder(Path::new(&name)) {
             return Ok(true);
         }
@@ -48,8 +48,9 @@ pub(crate) async fn archive_has_data(mut archive: impl AsyncRead + Unpin) -> io:
     Ok(true)
 }
 
-/// Scans a path of the host, which containers have had `since` then. Also returns a file that one of them has written,
-/// relative to the path: it is newer than that, or of another user than the directory around the path.
+/// Scans a host path that containers have mounted from `since` onwards. Also returns the relative
+/// path of a file that a container wrote: one that is newer than `since`, or whose owner differs
+/// from that of `root`'s parent.
 pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Option<PathBuf>) {
     let mut contents = Contents::default();
     if !root.try_exists().unwrap_or(true) {
@@ -65,7 +66,7 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
     contents.files = Files::None;
     let mut written = None;
     let outcome = visit_files(root, |path, file| {
-        // A copy may keep the time of the content. `chown` renews that of the last change, but not that of the birth.
+        // A copy may preserve the mtime, and `chown` updates the ctime, so prefer the birth time.
         let changed = Timestamp::EPOCH.plus(Duration::from_secs(file.ctime().unsigned_abs()));
         let born = file.created().map_or(changed, Timestamp::from);
         contents.made = contents.made.max(Some(born)).max(modified(file));
@@ -76,7 +77,7 @@ pub(crate) fn of_path(root: &Path, since: Option<Timestamp>) -> (Contents, Optio
             written = path.strip_prefix(root).ok().map(Path::to_owned);
         }
     });
-    // A directory that this user cannot read is that of a database.
+    // Assume that an unreadable directory belongs to a database.
     if written.is_some() || outcome.is_err() {
         contents.files = Files::Data;
     }
@@ -154,12 +155,13 @@ pub fn resolved(path: &Path) -> PathBuf {
 pub(super) fn may_hold_data(path: &Path) -> bool {
     match path.metadata() {
         Ok(metadata) if metadata.is_file() => {
-            // A text is a setting or a script. A database is empty at first, and binary later.
+            // A text file is configuration or a script. A database file is empty at first, and
+            // binary later.
             let start = start_of(path);
             start.is_empty() || start.contains(&0)
         }
         Ok(metadata) => metadata.is_dir() && !has_only_scripts(path),
-        // The engine will create a directory.
+        // Docker will create a directory at a missing path.
         Err(_) => true,
     }
 }

@@ -1,4 +1,5 @@
-//! The mounts that show a container its own host. They differ between hosts on purpose, so `sidecar up` never copies them. Pure.
+//! Recognises mounts that expose the host itself to a container. They are meant to differ between
+//! hosts, so `sidecar up` never copies them.
 
 use std::path::Path;
 
@@ -23,7 +24,7 @@ const IDENTITY_FILES: [&str; 11] = [
 const STANDARD_DIRECTORIES: [&str; 10] = [
     "/etc", "/home", "/media", "/mnt", "/opt", "/root", "/srv", "/tmp", "/var", "/var/lib",
 ];
-/// Trees that belong to the operating system or the engine.
+/// Trees that belong to the operating system or to Docker.
 const SYSTEM_TREES: [&str; 8] = [
     "/boot",
     "/usr/bin",
@@ -35,7 +36,7 @@ const SYSTEM_TREES: [&str; 8] = [
     "/var/lib/kubelet",
 ];
 
-/// Directories to which all programs of a host write.
+/// Temporary directories shared by all processes on a host.
 const TEMPORARY_DIRECTORIES: [&str; 2] = ["/tmp", "/var/tmp"];
 
 impl Mount {
@@ -48,7 +49,8 @@ impl Mount {
 }
 
 impl ComposeService {
-    /// Whether one of its mounts describes the host. Certificates below `/etc` do not.
+    /// Whether `mount` exposes the host itself rather than project files. Certificates under `/etc`
+    /// count as project files.
     pub fn shows_host(&self, mount: &Mount, project_directory: &Path) -> bool {
         let path = Path::new(&mount.source);
         let is_monitor = self

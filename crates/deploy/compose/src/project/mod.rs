@@ -1,4 +1,5 @@
-//! A project, as `docker compose config --format json` prints it. Texts keep Compose's `$$` for a dollar sign.
+//! A project, as `docker compose config --format json` prints it. Strings keep Compose's `$$`
+//! escape for a dollar sign.
 
 pub mod container;
 pub mod contents;
@@ -41,7 +42,8 @@ use self::{
     },
 };
 
-/// A checksum of a service's secrets, configs and mounted files, as `sidecar up` has sent them.
+/// The label with a checksum of a service's secrets, configs and mounted files, as uploaded by
+/// `sidecar up`.
 pub(crate) const FILES_LABEL: &str = "SidecarFiles";
 
 #[derive(Debug, Default, Deserialize)]
@@ -59,10 +61,10 @@ pub struct Project {
     /// The variables that Compose has replaced with an empty string, since they are not set.
     #[serde(skip)]
     pub unset_variables: BTreeSet<String>,
-    /// Whether the user has named it, as opposed to its directory.
+    /// Whether the user set the project name, as opposed to it coming from the directory.
     #[serde(skip)]
     pub has_explicit_name: bool,
-    /// The text from which it was parsed.
+    /// The JSON from which the project was parsed.
     #[serde(skip)]
     pub document: String,
     /// What this host has in the mount sources of its services.
@@ -82,7 +84,7 @@ pub struct ComposeService {
     pub container_name: Option<String>,
     pub hostname: Option<String>,
     pub labels: Map<String, Value>,
-    /// The labels of `sidecar up`, which only the override file has.
+    /// Labels added by `sidecar up`, which appear only in the override file.
     #[serde(skip)]
     pub added_labels: Map<String, Value>,
     pub environment: Map<String, Value>,
@@ -91,7 +93,7 @@ pub struct ComposeService {
     pub networks: BTreeMap<String, Copied<Attachment>>,
     pub depends_on: BTreeMap<String, Copied<Dependency>>,
     pub profiles: Vec<String>,
-    /// Whether `up` starts it although it is in a profile.
+    /// Whether `up` starts the service although it is in a profile.
     #[serde(skip)]
     pub is_switched_on: bool,
     pub links: Vec<String>,
@@ -113,9 +115,10 @@ pub struct ComposeService {
 }
 
 impl Project {
-    /// Also looks at the files of this host that services mount.
+    /// Parses the output of `docker compose config`, and classifies each mount by inspecting its
+    /// source on this host.
     pub fn parse(document: &str) -> Result<Self, String> {
-        // The error of the parser may quote a secret.
+        // Omit the parser's message, which may quote a secret.
         let mut project: Self = sys::json::decode(document).map_err(|error| {
             format!(
                 "unexpected output of `docker compose config` in line {}",
@@ -133,7 +136,7 @@ impl Project {
         Ok(project)
     }
 
-    /// Notes the mounts of source code. `directory` is that of the project.
+    /// Marks the bind mounts that hold source code. `directory` is the project directory.
     pub(crate) fn find_sources(&mut self, directory: &Path) {
         let directory = Path::new(".").join(directory).canonicalize().ok();
         for service in self.services.values_mut() {
@@ -146,7 +149,7 @@ impl Project {
         }
     }
 
-    /// Name of a service in the cluster. The project may no longer have it.
+    /// Returns the cluster-wide name of a service, even one that was removed from the project.
     pub fn qualified(&self, name: &str) -> String {
         format!(
             "{}/{name}",
@@ -161,7 +164,7 @@ impl Project {
         self.services.keys().map(String::as_str)
     }
 
-    /// Whether another service waits for the end of this one.
+    /// Whether a service is a job: another service waits for it to complete.
     pub fn is_job(&self, name: &str) -> bool {
         let mut dependencies = self
             .services
@@ -170,7 +173,7 @@ impl Project {
         dependencies.any(|dependency| dependency.condition == Condition::Completed)
     }
 
-    /// The services that one can call by name. They do not depend on the hosts on which services run.
+    /// The services that `caller` can reach by name, regardless of which hosts run them.
     pub fn callees<'a>(&'a self, caller: &'a str) -> impl Iterator<Item = &'a str> {
         let networks = &self.services[caller].networks;
         let callees = self.services.iter().filter(move |(name, service)| {
@@ -188,13 +191,13 @@ impl Project {
         self.names_in(name, |_| true)
     }
 
-    /// Whether the variables or the command of a service have a name of another.
+    /// Whether the caller's variables or command mention one of the callee's hostnames.
     pub fn names(&self, caller: &str, callee: &str) -> bool {
         let mut hosts = self.host_names(callee).into_iter();
         hosts.any(|host| self.services[caller].mentions(host))
     }
 
-    /// The names of a service in some of its networks.
+    /// A service's DNS names in the networks that `is_meant` selects.
     pub(crate) fn names_in<'a>(
         &'a self,
         name: &'a str,
@@ -222,14 +225,15 @@ impl Project {
         others.map(|(other, _)| other.as_str())
     }
 
-    /// Ports of a service that the file shows, declared or not.
+    /// A service's ports according to the Compose file, whether declared or implied.
     pub fn ports(&self, name: &str) -> BTreeSet<PortKey> {
         let mut ports = self.services[name].declared_ports();
         ports.extend(self.implied_ports(name));
         ports.into_iter().take(PORTS_MAX).collect()
     }
 
-    /// Ports that a service does not declare, but that the settings of a reverse proxy name, or an address in another service.
+    /// Ports that a service does not declare, but that appear in reverse proxy settings or in an
+    /// address that another service uses.
     pub fn implied_ports(&self, name: &str) -> BTreeSet<PortKey> {
         let service = &self.services[name];
         let mut numbers = Vec::new();
@@ -254,13 +258,13 @@ impl Project {
             .collect()
     }
 
-    /// Whether a service looks like a worker without a check of its own. It would fail a check of the ports that the image
-    /// exposes.
+    /// Whether a service looks like a worker without its own health check. Such a service would
+    /// fail a check of the ports that its image exposes.
     pub fn is_worker(&self, name: &str) -> bool {
         self.is_other_command(name) && !self.services[name].has_check()
     }
 
-    /// Whether a service is another command in the image of a sibling, and nothing leads to it.
+    /// Whether a service runs a different command in a sibling's image, and nothing calls it.
     fn is_other_command(&self, name: &str) -> bool {
         self.has_sibling(name) && !self.services[name].command.is_null() && !self.is_called(name)
     }
@@ -290,7 +294,7 @@ impl Project {
         })
     }
 
-    /// Whether the file shows a port of a service, or another service that depends on it.
+    /// Whether a service has a port in the Compose file, or another service depends on it.
     pub fn is_called(&self, name: &str) -> bool {
         let mut others = self.services.values();
         others.any(|other| other.depends_on.contains_key(name)) || !self.ports(name).is_empty()
@@ -301,7 +305,7 @@ impl Project {
         self.joining_keys(user, owner).next().is_some()
     }
 
-    /// The keys by which it does that.
+    /// The Compose keys, such as `network_mode`, through which `user` joins `owner`.
     fn joining_keys<'a>(
         &'a self,
         user: &str,
@@ -317,7 +321,7 @@ impl Project {
         })
     }
 
-    /// The image of a service, also if Compose chooses the name.
+    /// A service's image name, including the default that Compose derives.
     pub(crate) fn image_name(&self, name: &str) -> String {
         self.services[name]
             .image
@@ -343,7 +347,7 @@ impl Project {
             || (dockerfile(one).is_some() && dockerfile(one) == dockerfile(other))
     }
 
-    /// Names the things that two services share, and that cannot cross hosts.
+    /// Names the mounts and namespaces that two services share, and that cannot span hosts.
     pub fn shared(&self, name: &str, other_name: &str) -> Vec<String> {
         let (service, other) = (&self.services[name], &self.services[other_name]);
         let mut things = Vec::new();
@@ -401,7 +405,7 @@ impl Project {
         labels.unwrap_or_default()
     }
 
-    /// Whether a service may end with success, as one that fills a bucket does.
+    /// Whether a service may exit successfully on its own, such as one that seeds a bucket.
     pub fn may_end(&self, name: &str) -> bool {
         self.services
             .get(name)
@@ -434,7 +438,8 @@ impl Project {
             .collect()
     }
 
-    /// The networks with a fixed address whose subnets only the engine knows.
+    /// The external networks in which a service has a static address. Only Docker knows their
+    /// subnets.
     pub(crate) fn undescribed_networks(&self) -> Vec<String> {
         self.networks
             .iter()
@@ -443,7 +448,7 @@ impl Project {
             .collect()
     }
 
-    /// Whether two mounts lead to the same files on one host, and to different ones on two.
+    /// Whether two mounts share files on one host, but would see different files on separate hosts.
     pub fn are_split(&self, one: &Mount, other: &Mount) -> bool {
         if one.kind != other.kind
             || one.source.is_empty()
@@ -452,7 +457,7 @@ impl Project {
             return false;
         }
         let is_remote = self.volumes.get(&one.source).is_some_and(Volume::is_remote);
-        // A program that mounts its source code has no use for the data of other services below it.
+        // A service that mounts its source code does not use other services' data below it.
         let contains = |outer: &Mount, inner: &Mount| !outer.is_source && outer.contains(inner);
         !is_remote && (one.source == other.source || contains(one, other) || contains(other, one))
     }
@@ -463,7 +468,7 @@ impl ComposeService {
         self.labels.get(name)?.as_str()
     }
 
-    /// The name that replaces that of the project.
+    /// The value of the label `SidecarProject`, which overrides the project name.
     pub fn own_project(&self) -> Option<&str> {
         self.label("SidecarProject").filter(|name| !name.is_empty())
     }
@@ -489,7 +494,8 @@ impl ComposeService {
         self.healthcheck.test.is_some() || self.label("HealthCheck").is_some()
     }
 
-    /// Whether the engine restarts it even after a successful end, so that it is no single command.
+    /// Whether Docker restarts the service even after a successful exit, so that it is not a
+    /// one-off command.
     pub(crate) fn runs_forever(&self) -> bool {
         ["always", "unless-stopped"].contains(&&*self.restart)
     }
@@ -514,12 +520,14 @@ impl ComposeService {
         self.replicas() == 0
     }
 
-    /// The owner's statement on whether it stores data.
+    /// The value of the label `SidecarData`, by which the user says whether the service stores
+    /// data.
     pub fn data_label(&self) -> Option<bool> {
         self.label(DATA).and_then(parse_switch)
     }
 
-    /// Only a container shows the anonymous volumes of its image.
+    /// Classifies the service's data. The caller supplies `has_anonymous_volume`, since only a
+    /// container reveals the volumes that its image declares.
     pub(crate) fn persistence(&self, has_anonymous_volume: bool) -> Persistence {
         match self.data_label() {
             Some(true) => Persistence::Stateful,
@@ -534,7 +542,7 @@ impl ComposeService {
         self.persistence(false) == Persistence::Stateful
     }
 
-    /// The first mount in which it may store data.
+    /// The first mount in which the service may store data.
     pub fn data_mount(&self) -> Option<&Mount> {
         self.data_mounts().next()
     }
@@ -543,7 +551,7 @@ impl ComposeService {
         self.volumes.iter().filter(|mount| mount.holds_data())
     }
 
-    /// Whether one of them is at this path of its container.
+    /// Whether the service has a data mount at this container path.
     pub(crate) fn stores_at(&self, path: &str) -> bool {
         self.data_mounts().any(|mount| mount.is_at(path))
     }
@@ -562,21 +570,21 @@ impl ComposeService {
         })
     }
 
-    /// The variables of nginx-proxy.
+    /// The `VIRTUAL_*` variables, which configure nginx-proxy.
     pub fn virtual_variables(&self) -> Map<String, Value> {
         let mut variables = self.environment.clone();
         variables.retain(|name, _| name.starts_with("VIRTUAL_"));
         variables
     }
 
-    /// Whether a reverse proxy may find it by its settings.
+    /// Whether the service has labels or variables for Traefik, Caddy or nginx-proxy.
     pub fn has_proxy_settings(&self) -> bool {
         let mut labels = self.labels.keys();
         labels.any(|label| label.starts_with("traefik.") || label.starts_with("caddy"))
             || !self.virtual_variables().is_empty()
     }
 
-    /// The services without which it does not start.
+    /// The required services in `depends_on`.
     pub fn requirements(&self) -> impl Iterator<Item = &str> {
         let required = self
             .depends_on
@@ -602,7 +610,7 @@ impl ComposeService {
         modes.chain(volumes.map(|name| ("volumes_from", name)))
     }
 
-    /// Whether its variables or its command name a host.
+    /// Whether the service's variables or command contain this hostname.
     pub fn mentions(&self, host: &str) -> bool {
         let mut words = self
             .texts()
@@ -610,7 +618,8 @@ impl ComposeService {
         words.any(|word| word == host)
     }
 
-    /// Whether it has a host as an address: in a URL, or in a variable such as `SMTP_HOST`. A mere word, such as `test`, is none.
+    /// Whether the service uses `host` as an address: in a URL, or in a variable such as
+    /// `SMTP_HOST`. A bare word such as `test` does not count.
     pub(crate) fn addresses(&self, host: &str) -> bool {
         let is_for_hosts = |name: &str| {
             let name = name.to_ascii_uppercase();
@@ -631,7 +640,7 @@ impl ComposeService {
             .filter_map(Value::as_str)
     }
 
-    /// The ports with which its variables and its command name a host.
+    /// The ports that the service's variables and command use together with this hostname.
     fn ports_of_host(&self, host: &str) -> Vec<u16> {
         let mut ports = Vec::new();
         for text in self.texts() {
@@ -650,7 +659,7 @@ impl ComposeService {
         ports
     }
 
-    /// The ports of its container that `ports` names.
+    /// The container ports listed under `ports`.
     pub(crate) fn published_ports(&self) -> impl Iterator<Item = PortKey> {
         self.ports.iter().filter_map(|port| port.key())
     }

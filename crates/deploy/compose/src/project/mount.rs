@@ -16,7 +16,7 @@ use crate::project::{
 /// What a mount is for. Every decision about data or sent files starts from this.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub enum Role {
-    /// A part of the host such as Docker's socket, memory, or scratch space.
+    /// Part of the host, such as Docker's socket, or else memory or scratch space.
     #[default]
     System,
     ReadOnly,
@@ -28,7 +28,8 @@ pub enum Role {
 }
 
 impl Role {
-    /// Classifies a writable bind mount. Few users mark settings and sockets as read-only, so the files decide.
+    /// Classifies a writable bind mount by its files, since few users mark configuration and
+    /// sockets as read-only.
     pub(crate) fn of_path(path: &Path) -> Self {
         if is_system_path(path) {
             Self::System
@@ -44,7 +45,7 @@ impl Role {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Persistence {
     Stateless,
-    /// It has a data mount, and the label `SidecarData=false`.
+    /// The service has a data mount, but also the label `SidecarData=false`.
     Disposable,
     Stateful,
 }
@@ -60,16 +61,17 @@ pub struct Mount {
     pub read_only: bool,
     #[serde(skip)]
     pub role: Role,
-    /// Whether it is a directory with source code: that of the project, or of its service's build.
+    /// Whether the mount holds source code: it is the project directory or the service's build
+    /// context.
     #[serde(skip)]
     pub is_source: bool,
-    /// `None` for an anonymous volume, and for memory.
+    /// The resolved volume or host path. `None` for anonymous volumes and tmpfs.
     #[serde(skip)]
     pub real_source: Option<MountSource>,
 }
 
 impl Mount {
-    /// Finds its mount source and its role. `volumes` are those of the project.
+    /// Sets `real_source` and `role`. `volumes` are the project's top-level volumes.
     pub(crate) fn classify(&mut self, volumes: &Volumes) {
         let path = PathBuf::from(unescaped(&self.source));
         (self.real_source, self.role) = match &*self.kind {
@@ -98,17 +100,18 @@ impl Mount {
         };
     }
 
-    /// Whether a program may store files in it.
+    /// Whether a service may store files in this mount.
     pub(crate) fn holds_data(&self) -> bool {
         matches!(self.role, Role::Data | Role::Logs)
     }
 
-    /// Whether a container has it at this path.
+    /// Whether the mount's target is this container path.
     pub(crate) fn is_at(&self, path: &str) -> bool {
         Path::new(&self.target) == Path::new(path)
     }
 
-    /// Whether a copy of the project with another name or directory would have this source for it.
+    /// Whether `source` could be this mount's source in a copy of the project with another name or
+    /// directory.
     pub(crate) fn is_named_like(&self, source: &MountSource) -> bool {
         match source {
             MountSource::Volume(name) => name.ends_with(&format!("_{}", self.source)),
@@ -117,13 +120,13 @@ impl Mount {
         }
     }
 
-    /// Whether it reaches a mount source through a symbolic link.
+    /// Whether this mount reaches `source` through a symlink.
     pub(crate) fn is_link_to(&self, source: &MountSource) -> bool {
         self.real_source.as_ref() == Some(source)
             && matches!(source, MountSource::Path(path) if path != Path::new(&self.source))
     }
 
-    /// The directory of the host that it shows at a path below its own.
+    /// Maps a container path below this bind mount to the host directory behind it.
     pub(crate) fn source_below(&self, path: &str) -> Option<MountSource> {
         let Some(MountSource::Path(directory)) = &self.real_source else {
             return None;
@@ -141,7 +144,7 @@ impl Mount {
     ) -> MountRecord {
         MountRecord {
             service: service.to_owned(),
-            // As the engine lists it.
+            // Docker lists mount paths without a trailing slash.
             path: self.target.trim_end_matches('/').to_owned(),
             source: source.clone(),
             since,
@@ -168,14 +171,14 @@ impl Mount {
         self.kind == "volume" && self.source.is_empty()
     }
 
-    /// Whether it shows the data of another mount.
+    /// Whether this mount's source contains the data of the mount `inner`.
     pub(crate) fn contains(&self, inner: &Self) -> bool {
         self.source.len() > 1
             && inner.holds_data()
             && Path::new(&inner.source).starts_with(&self.source)
     }
 
-    /// Names it in a message.
+    /// Describes the mount for use in a message.
     pub fn title(&self) -> String {
         match (&*self.kind, &*self.source) {
             ("bind", path) => path.to_owned(),

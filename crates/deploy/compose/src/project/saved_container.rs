@@ -12,7 +12,7 @@ use super::{
     storage::{MountRecord, MountSource},
 };
 
-/// The fields have the meaning of those of [`LocalContainer`].
+/// The saved subset of a [`LocalContainer`]. The fields have the same meaning.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct SavedContainer {

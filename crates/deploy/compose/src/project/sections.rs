@@ -1,4 +1,5 @@
-//! The nested settings of a project, as far as decisions depend on them. Compose prints each in its long form. Pure.
+//! The nested Compose settings that deploy decisions depend on, in the long form that Compose
+//! prints.
 
 use std::{collections::HashMap, net::IpAddr, ops::Deref};
 
@@ -11,12 +12,13 @@ use serde::{
 };
 use serde_json::{Map, Value};
 
-/// Compose prints a dollar sign as `$$`.
+/// Undoes Compose's escaping of `$` as `$$`.
 pub fn unescaped(text: &str) -> String {
     text.replace("$$", "$")
 }
 
-/// Settings of which some are read, while the override file repeats all, also those of a later Compose.
+/// Parsed settings together with their raw JSON, so that the override file can repeat all keys,
+/// even those of a newer Compose.
 #[derive(Debug, Default)]
 pub struct Copied<T> {
     known: T,
@@ -101,7 +103,7 @@ impl Attachment {
         self.ipv4_address.is_some() || self.ipv6_address.is_some()
     }
 
-    /// The same for the family of an address.
+    /// Whether there is a static address of the same IP family as `address`.
     pub(crate) fn has_fixed_address_like(&self, address: IpAddr) -> bool {
         match address {
             IpAddr::V4(_) => self.ipv4_address.is_some(),
@@ -114,9 +116,9 @@ impl Attachment {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct Port {
-    /// Compose does not check its range.
+    /// The container port. A `u32`, because Compose does not check its range.
     pub(crate) target: u32,
-    /// A number or a range; empty if the engine chooses.
+    /// The host port or range; empty if Docker chooses one.
     pub(crate) published: String,
     protocol: Option<String>,
 }
@@ -172,7 +174,7 @@ impl From<&DeployRestartPolicy> for RestartPolicy {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub(crate) struct UpdateConfig {
-    /// 0 means all at once.
+    /// Number of containers to replace at a time; 0 means all at once.
     pub(crate) parallelism: usize,
     pub(crate) monitor: Option<String>,
     pub(crate) order: Order,
@@ -230,7 +232,7 @@ impl Hook {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Network {
-    /// Its name in the engine.
+    /// The network's name in Docker.
     pub name: String,
     pub external: bool,
     driver: Option<String>,
@@ -247,7 +249,7 @@ struct Ipam {
 }
 
 impl Network {
-    /// Whether it ends at this host.
+    /// Whether the network is a bridge, and so local to this host.
     pub(crate) fn is_bridge(&self) -> bool {
         matches!(self.driver.as_deref(), None | Some("bridge"))
     }
@@ -256,7 +258,7 @@ impl Network {
         &self.ipam.config
     }
 
-    /// Adds what only the engine knows of an external network.
+    /// Adds the driver, subnets and used addresses of an external network, which only Docker knows.
     pub(crate) fn add_description(&mut self, described: &docker::Network) {
         self.driver = Some(described.driver.clone());
         self.ipam.config = described.pools().cloned().collect();
@@ -268,7 +270,7 @@ impl Network {
 #[derive(Debug, Default, Deserialize)]
 #[serde(default)]
 pub struct Volume {
-    /// Its name in the engine.
+    /// The volume's name in Docker.
     pub name: Option<String>,
     pub external: bool,
     driver: Option<String>,
@@ -282,11 +284,11 @@ struct DriverOptions {
     file_system: String,
 }
 
-/// By their keys in the project.
+/// The project's volumes, by their keys in the Compose file.
 pub(crate) type Volumes = HashMap<String, Volume>;
 
 impl Volume {
-    /// Whether its files may be anywhere but in the engine's directory.
+    /// Whether a driver or driver options may store the volume's files outside Docker's directory.
     pub(crate) fn has_driver(&self) -> bool {
         self.is_remote() || !self.driver_opts.file_system.is_empty()
     }

@@ -1,4 +1,5 @@
-//! The labels and mounts that follow from what `sidecar up` has sent. Every later command in that directory gets the same ones.
+//! Derives labels and mounts from the files that `sidecar up` uploaded. Every later command in that
+//! directory gets the same ones.
 
 use std::path::PathBuf;
 
@@ -19,7 +20,8 @@ impl Project {
         }
         let mounts = self.mounts_in(directory);
         let contents = self.services.iter().map(|(name, service)| {
-            // Compose copies these into a new container, and does not notice their change.
+            // Compose copies these secrets and configs into a new container, but does not detect
+            // changes to them.
             let copied =
                 self.grants(service)
                     .filter_map(|grant| match grant["environment"].as_str() {
@@ -35,7 +37,8 @@ impl Project {
             .zip(contents)
             .filter(|(_, contents)| !contents.is_empty())
         {
-            // A stand-in copies the other labels, and has no reason to change with the files.
+            // Keep the checksum out of `labels`: stand-ins copy those, and need not change with the
+            // files.
             let checksum = format!("{:016x}", sys::fnv1a(contents.bytes()));
             service
                 .added_labels
@@ -43,7 +46,7 @@ impl Project {
         }
     }
 
-    /// The paths in a directory that containers see.
+    /// The paths in the project directory that are mounted into containers.
     pub fn mounts_in(&self, Directory { root, record }: &Directory) -> Vec<Mount> {
         let mut mounts = Vec::new();
         for (name, service) in &self.services {

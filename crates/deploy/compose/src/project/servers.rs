@@ -1,8 +1,9 @@
-//! What the data rule knows about the programs in containers. Pure.
+//! What the data rule knows about specific server images.
 
 use crate::project::ComposeService;
 
-/// Paths at which unrelated images store their data. Any other path, such as `/var/lib/mysql`, identifies the program.
+/// Paths at which many unrelated images store data. Any other path, such as `/var/lib/mysql`,
+/// identifies the application.
 const GENERIC_PATHS: [&str; 6] = [
     "/app/data",
     "/config",
@@ -11,15 +12,15 @@ const GENERIC_PATHS: [&str; 6] = [
     "/storage",
     "/var/data",
 ];
-/// Servers with Redis's snapshots. They may write their first file only when they stop.
+/// Redis-compatible servers. They may not write their first snapshot until they stop.
 const REDIS_FAMILY: [&str; 4] = ["dragonfly", "keydb", "redis", "valkey"];
 
 /// A service that the project no longer has.
 pub(crate) struct Removed<'a> {
-    /// Where it stored its data.
+    /// The container path at which the service stored its data.
     pub(crate) path: &'a str,
     pub(crate) image: Option<&'a str>,
-    /// Whether it is still placed or has a container, as during a rename.
+    /// Whether the service is still placed or has a container, as during a rename.
     pub(crate) is_recent: bool,
 }
 
@@ -49,7 +50,7 @@ impl ComposeService {
     }
 }
 
-/// The last part of an image's name, without the tag.
+/// Returns the last part of an image name, without the tag. All Redis variants give `redis`.
 fn program(image: &str) -> &str {
     let last = image.rsplit('/').next().unwrap_or(image);
     let name = last.split([':', '@']).next().unwrap_or(last);

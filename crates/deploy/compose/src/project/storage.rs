@@ -12,24 +12,26 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum MountSource {
-    /// By its name in the engine.
+    /// A named volume, by its name in Docker.
     Volume(String),
-    /// By its ID. Compose passes it from one container of a service to the next, and loses it with `down`.
+    /// An anonymous volume, by its ID. Compose passes it from one container of a service to the
+    /// next, and loses it with `down`.
     Anonymous(String),
     /// A directory or file of the host, without symbolic links.
     Path(PathBuf),
 }
 
-/// The use of a mount source by a service. A container shows it, and the placement remembers it for the time after a `down`.
+/// Records that a service uses a mount source. It is read from a container, and kept in the
+/// placement so that it survives a `down`.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MountRecord {
     pub service: String,
-    /// Where the container has it.
+    /// The mount's path in the container.
     pub path: String,
     #[serde(rename = "place")]
     pub source: MountSource,
     pub since: Timestamp,
-    /// Whether the service has gone on with another mount source or host.
+    /// Whether the service has since moved to another mount source or host.
     #[serde(default)]
     pub is_former: bool,
 }
@@ -38,9 +40,10 @@ pub struct MountRecord {
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub struct Contents {
     pub files: Files,
-    /// Whether it is no mere copy: Compose has created the volume, or a program has written the data in this very directory.
+    /// Whether the source was in use rather than just copied: Compose created the volume, or a
+    /// process wrote the data in place.
     pub shows_use: bool,
-    /// The time at which it was made or filled.
+    /// When the source was created or filled.
     pub(crate) made: Option<Timestamp>,
 }
 
@@ -50,12 +53,12 @@ pub enum Files {
     #[default]
     Missing,
     None,
-    /// A directory without a sign that a container has written to it. It may hold settings or scripts.
+    /// Files with no sign that a container wrote them, such as configuration or scripts.
     Unwritten,
     Data,
 }
 
-/// The mount sources that matter for a call.
+/// The scan results for the mount sources that matter to this run.
 #[derive(Debug, Default)]
 pub struct Scan {
     /// The time of the scan.
@@ -69,7 +72,7 @@ pub struct Scan {
     pub(crate) similar_containers: Vec<String>,
 }
 
-/// Adds a mount record, or makes a former one the present one again.
+/// Adds a mount record, or marks a matching former record as current again.
 pub(crate) fn renew(records: &mut Vec<MountRecord>, record: &MountRecord) {
     match records.iter_mut().find(|known| known.is_same(record)) {
         Some(known) => known.is_former = false,
@@ -114,7 +117,7 @@ impl MountRecord {
 }
 
 impl MountSource {
-    /// The name of the volume in the engine; `None` for a bind mount.
+    /// The volume's name in Docker; `None` for a bind mount.
     pub fn volume(&self) -> Option<&str> {
         match self {
             Self::Volume(name) | Self::Anonymous(name) => Some(name),

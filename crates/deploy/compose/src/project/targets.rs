@@ -1,15 +1,16 @@
-//! The written form of [links](crate::plan::links) and of their targets.
+//! Formats and parses [links](crate::plan::links) and their targets.
 
-/// Compose fills this in, so that a project under another name stays separate even with this file.
+/// Compose interpolates this, so that a project run under another name stays separate even with the
+/// same override file.
 pub(crate) const PROJECT_VARIABLE: &str = "${COMPOSE_PROJECT_NAME}";
 
-/// Returns the name and the target of a container's link; `None` for a link of the user.
+/// Returns the hostname and target of a container's link, or `None` for a user-defined link.
 pub(crate) fn parse_link(link: &str, project: &str) -> Option<(String, String)> {
     let (alias, name) = sides(link);
     Some((name.to_owned(), parse_alias(alias, project)?))
 }
 
-/// Returns the target that an alias is; `None` for an alias of the user.
+/// Returns the link target for a network alias, or `None` for a user-defined alias.
 pub(crate) fn parse_alias(alias: &str, project: &str) -> Option<String> {
     alias.strip_suffix(&suffix(project)).map(str::to_owned)
 }
@@ -18,7 +19,7 @@ pub(crate) fn alias(target: &str) -> String {
     target.to_owned() + &suffix(PROJECT_VARIABLE)
 }
 
-/// Projects may share a network.
+/// The alias suffix. It includes the project name, because projects may share a network.
 fn suffix(project: &str) -> String {
     format!(".{project}.stand-in")
 }

@@ -11,7 +11,7 @@ pub enum Advice {
     /// `sidecar compose` or `sidecar deploy`, typed on the host.
     Deploy,
     Up,
-    /// `sidecar up --move-data`, in which `--force` overrides no check of data.
+    /// `sidecar up --move-data`, where `--force` does not override data checks.
     Move,
     /// `sidecar up SERVICE`, which rejects `--move-data` and `--remove-orphans`.
     PartialUp,
@@ -34,7 +34,7 @@ impl Advice {
         }
     }
 
-    /// The flag that overrides a check of data.
+    /// The flag that overrides a data check.
     pub fn force(self) -> &'static str {
         match self {
             Self::Move => "--force instead of --move-data",

@@ -6,7 +6,7 @@ use sys::text::at_most;
 
 use crate::options::DeployOptions;
 
-/// Number of hosts or services that a sentence of version 0.4.0 names.
+/// Maximum number of hosts or services listed in a check's sentence in version 0.4.0.
 const RELEASED_NAMED_MAX: usize = 8;
 
 /// A reason to refuse a plan, or to warn. As JSON it is a [`Problem`] with one more key, which version 0.6.0 ignores.
@@ -14,12 +14,13 @@ const RELEASED_NAMED_MAX: usize = 8;
 pub struct FailedCheck {
     #[serde(default)]
     pub id: CheckId,
-    /// The text, which may be reworded. If the check is about data, the subject is the service.
+    /// The message, which may be reworded between versions. For a data check, its subject is the
+    /// service.
     #[serde(flatten)]
     pub problem: Problem,
 }
 
-/// A check with another code or other subjects is a new one, which the user has to override again.
+/// Identifies a check. If the code or the subjects change, the user has to override it again.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct CheckId {
     pub code: Code,
@@ -27,32 +28,34 @@ pub struct CheckId {
     pub subjects: Vec<String>,
 }
 
-/// The kind of a check, with the meaning of its subjects. Override files store both, so they never change.
+/// The kind of a check. Each variant documents its [`CheckId::subjects`]. Override files store
+/// both, so they never change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub enum Code {
     NoGossipKey,
     AgentNotReady,
-    /// The project, and the hosts of another one with its name.
+    /// Subjects: the project, and the hosts of another project with the same name.
     #[serde(rename = "stranger")]
     NameConflict,
-    /// The project.
+    /// Subject: the project.
     UnseenProject,
-    /// `PROJECT/SERVICE`, and the other hosts that run it.
+    /// Subjects: `PROJECT/SERVICE`, and the other hosts that run it.
     SecondCopy,
-    /// The service, and the host with its data.
+    /// Subjects: the service, and the host with its data.
     EmptyCopy,
-    /// The service, and its home.
+    /// Subjects: the service, and its home.
     OutdatedCopy,
-    /// The service.
+    /// Subject: the service.
     AbandonedData,
-    /// The shared thing, the local services and the other ones. Each of the two lists is one subject, with blanks.
+    /// Subjects: the shared mount or namespace, the local services, and the remote ones. Each list
+    /// of services is one space-separated subject.
     Separation,
-    /// The service, the mount source with its data, and its new mount source.
+    /// Subjects: the service, the mount source with its data, and its new mount source.
     Relocation,
-    /// The service, and the other container.
+    /// Subjects: the service, and the other container.
     SecondWriter,
-    /// The project.
+    /// Subject: the project.
     RootlessEngine,
     /// Any other risk to data. No host stores this code.
     DataAtRisk,
@@ -96,12 +99,14 @@ impl FailedCheck {
         self.problem.severity == Severity::Warning
     }
 
-    /// Whether `--force` would apply. A run that promises to move data never leaves it behind instead.
+    /// Whether `--force` can override this check. With `--move-data` it never overrides a data
+    /// check, which would leave data behind.
     pub fn may_override(&self, options: &DeployOptions) -> bool {
         !(options.move_data && self.is_about_data())
     }
 
-    /// The text to print. Once the user has overridden the check, a remedy would read like a refusal.
+    /// Returns the problem to print. An overridden check becomes a warning without a fix, which
+    /// would read like an error.
     pub fn into_problem(self, options: &DeployOptions) -> Problem {
         match options.force && self.may_override(options) {
             true => self.problem.demoted().fix("").run(""),
@@ -118,12 +123,13 @@ impl From<Problem> for FailedCheck {
 }
 
 impl CheckId {
-    /// Whether it has this code and first subject.
+    /// Whether the check has this code and first subject.
     pub fn is(&self, code: Code, subject: &str) -> bool {
         self.code == code && self.subjects.first().is_some_and(|first| first == subject)
     }
 
-    /// The sentence by which version 0.4.0 knows the check; `None` if it lacks the check. Never reword these.
+    /// The sentence that identifies the check in version 0.4.0, or `None` if that version lacks the
+    /// check. Never reword these.
     pub fn released_sentence(&self) -> Option<String> {
         let list = |names: &[String]| at_most(names, RELEASED_NAMED_MAX);
         let words = |names: &str| at_most(names.split(' '), RELEASED_NAMED_MAX);

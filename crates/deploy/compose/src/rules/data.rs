@@ -17,22 +17,23 @@ pub enum Data {
     None,
     /// The Compose file declares data, and this host does not have it.
     Declared,
-    /// Callers use the data of this host.
+    /// Clients use this host's data.
     Here,
-    /// Callers have moved on to another host.
+    /// Clients have switched to the data on another host.
     HandedOver,
 }
 
 /// What one host reports about one service.
 #[derive(Debug, Default)]
 pub struct HostFacts<'a> {
-    /// The host's name in messages, and its name in the cluster.
+    /// The host's display name in messages. `member` is its name in the cluster.
     pub title: &'a str,
     pub member: &'a str,
     pub data: Data,
     /// The member that this host knows as the home of the service.
     pub home: Option<&'a str>,
-    /// Whether the service is placed on this host before the run, and after it.
+    /// Whether the service is placed on this host before the run. `is_target` is the same for after
+    /// the run.
     pub is_placed: bool,
     pub is_target: bool,
     /// What would go wrong on this host if no data is copied.
@@ -52,18 +53,19 @@ pub enum Copying {
 #[derive(Debug, Default)]
 pub struct Decision {
     pub failed_checks: Vec<FailedCheck>,
-    /// The positions of the old and the new home. A forced move copies nothing, but must not leave two homes either.
+    /// The host indices of the old and the new home. A forced move copies nothing, but must not
+    /// leave two homes either.
     pub change_of_home: Option<(usize, usize)>,
-    /// Arises only between hosts, so never from the facts of a single one.
+    /// A conflict between hosts. The facts of a single host never produce one.
     pub conflict: Option<Conflict>,
 }
 
-/// A placement that breaks the rule. Hosts are known by their positions.
+/// A placement that breaks the data rule. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Conflict {
     /// The service would change its host without its data.
     OtherHost { from: usize, to: usize },
-    /// Several hosts have data, and all of it but that of the `target` would be left behind.
+    /// Several hosts have data, and only the copy on `target` would still be used.
     SeveralCopies { holders: Vec<usize>, target: usize },
     /// The service would run on these hosts, each with its own data.
     SeveralTargets(Vec<usize>),
@@ -98,18 +100,19 @@ pub fn apply(service: &str, hosts: &[HostFacts<'_>], copying: Copying, advice: A
             change_of_home: Some((from, to)),
             conflict: (copying == Copying::No).then_some(Conflict::OtherHost { from, to }),
         },
-        // A host reports no risk for a copy that the user has given up with `--force`.
+        // A host reports no risk for a copy that the user has already abandoned with `--force`.
         (_, [to]) if holders.contains(to) && risks.iter().all(FailedCheck::is_warning) => {
             report(risks)
         }
         (_, &[target]) => refuse(Conflict::SeveralCopies { holders, target }),
-        // Forced copies stay, but an old volume does not become one.
+        // Copies that the user forced may keep running, but an old volume must not become another
+        // copy.
         _ if targets.iter().all(runs_on_data) => report(risks),
         _ => refuse(Conflict::SeveralTargets(targets)),
     }
 }
 
-/// The refusal of an image whose variable, such as `PGDATA`, does not lead to the existing data.
+/// The error for an image whose variable, such as `PGDATA`, does not point to the existing data.
 pub fn redirected_by_image(
     service: &str,
     variable: &str,
@@ -133,7 +136,8 @@ pub fn redirected_by_image(
     FailedCheck::data_at_risk(service, problem)
 }
 
-/// A host that has yet to join cannot know that a member outside this run has the data.
+/// Fails if the service's home is not part of this run. A target host that has not joined yet
+/// cannot know that itself.
 fn unreached_home(
     name: &str,
     hosts: &[HostFacts<'_>],

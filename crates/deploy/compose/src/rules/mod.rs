@@ -1,4 +1,5 @@
-//! The decisions that `sidecar deploy` and `sidecar up` share. Pure, and built for laptops too.
+//! The decisions that `sidecar deploy` and `sidecar up` share. They do no I/O, and are built for
+//! laptops too.
 
 mod advice;
 mod check;

@@ -13,7 +13,7 @@ pub enum Action {
     Check,
     Replace,
     Start,
-    /// For a job.
+    /// Runs a job.
     Run,
 }
 
@@ -26,10 +26,10 @@ pub struct Pending<'a> {
     pub companions: &'a [&'a str],
 }
 
-/// The weight of a call that no `depends_on` declares.
+/// How much a call that is not declared in `depends_on` affects the order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Calls {
-    /// `sidecar deploy` only breaks ties by it.
+    /// `sidecar deploy` uses such calls only to break ties.
     Advisory,
     /// Under `sidecar up`, a callee has the new version on all hosts before its caller gets it on any.
     Binding,
@@ -40,11 +40,11 @@ type Edges<'a> = BTreeMap<&'a str, BTreeSet<&'a str>>;
 /// The dependencies among the services of a project.
 #[derive(Debug)]
 pub struct Graph<'a> {
-    /// By `depends_on`, directly or not.
+    /// Direct and transitive `depends_on` edges.
     requires: Edges<'a>,
-    /// By a name in the caller's own settings.
+    /// Edges from a caller to the services that its settings mention.
     names: Edges<'a>,
-    /// By any chain of both.
+    /// The transitive closure of `requires` and `names` together.
     uses: Edges<'a>,
     calls: Calls,
 }
@@ -65,13 +65,13 @@ fn has_edge(edges: &Edges<'_>, from: &str, to: &str) -> bool {
     edges.get(from).is_some_and(|ends| ends.contains(to))
 }
 
-/// Services in a cycle have no order.
+/// Whether there is an edge from `from` to `to`, but not back. Services in a cycle have no order.
 fn leads_one_way(edges: &Edges<'_>, from: &str, to: &str) -> bool {
     has_edge(edges, from, to) && !has_edge(edges, to, from)
 }
 
 impl<'a> Graph<'a> {
-    /// Both functions take a service and a possible dependency.
+    /// Builds the graph. `depends_on` and `names` each take a service and a possible dependency.
     pub fn new(
         services: &[&'a str],
         depends_on: impl Fn(&str, &str) -> bool,
@@ -145,8 +145,8 @@ impl<'a> Graph<'a> {
         urgent
     }
 
-    /// Returns the positions of the work that comes next; at least one, unless nothing is `open`. Among equals, the lowest
-    /// `preference` wins.
+    /// Returns the indices in `open` of the work to do next; at least one, unless `open` is empty.
+    /// Ties go to the lowest `preference`.
     pub fn next<P: Ord>(
         &self,
         open: &[Pending<'_>],

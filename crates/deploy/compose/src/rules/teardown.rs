@@ -12,7 +12,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Declarations {
-    /// By their keys in the Compose file.
+    /// The declared volumes, by their keys in the Compose file.
     pub volumes: BTreeMap<String, Declaration>,
     /// Whether a file that may declare further external volumes cannot be parsed.
     pub is_incomplete: bool,
@@ -32,19 +32,19 @@ pub enum VolumeName {
     #[default]
     Derived,
     Fixed(String),
-    /// It contains a variable whose value the reader of the file lacks.
+    /// The name contains a variable whose value is not available here.
     Unknown,
 }
 
-/// A volume of the engine, which may belong to any project.
+/// A Docker volume, which may belong to any project.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct VolumeFacts<'a> {
     pub name: &'a str,
-    /// The project in its label.
+    /// The project named in the volume's Compose label.
     pub owner: Option<&'a str>,
-    /// Whether it is an anonymous volume of one of the project's containers.
+    /// Whether the volume is an anonymous volume of one of the project's containers.
     pub is_own_anonymous: bool,
-    /// A container that uses it, and that is not removed.
+    /// A container that uses the volume and is not being removed.
     pub other_user: Option<&'a str>,
 }
 
@@ -65,7 +65,8 @@ pub enum Reason<'a> {
     UsedBy(&'a str),
 }
 
-/// `files` are the readable versions of the project: the checkout's and the deployed one.
+/// Decides whether to delete a volume. `files` are the readable versions of the project: the
+/// checkout's and the deployed one.
 pub fn judge<'a>(project: &str, volume: VolumeFacts<'a>, files: &[Declarations]) -> Verdict<'a> {
     let name = volume.name;
     let is_declared = files.iter().any(|file| file.owns(project, name));

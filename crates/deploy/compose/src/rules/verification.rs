@@ -1,8 +1,10 @@
-//! Whether a deploy may go on, or report success, by the agents' comparison of what runs with what should run.
+//! Decides whether a deploy may continue or report success, from the agents' comparison of actual
+//! and desired state.
 //!
-//! A stopped container fails the deploy at once. Other differences may pass, as when a worker restarts with its database. For
-//! those the caller asks again, for a bounded time. A service that was failing before the deploy holds up no other, but the deploy
-//! does not succeed while it fails.
+//! A stopped container fails the deploy at once. Other differences may be temporary, as when a
+//! worker restarts with its database, so the caller polls again for a bounded time. A service that
+//! was failing before the deploy blocks no other service, but the deploy does not succeed while it
+//! fails.
 
 use std::{
     collections::{BTreeSet, HashMap},
@@ -14,22 +16,25 @@ use deploy_state::{CallCount, Difference, ServiceStatus};
 use problem::{Error, Exit, Problem};
 use sys::text::some_of;
 
-/// Pause between two comparisons.
+/// Interval between comparisons.
 pub const INTERVAL: Duration = Duration::from_millis(500);
-/// Time for a service to recover. It is also that for which a failed call counts.
+/// How long a service gets to recover. This is also the window in which failed calls are counted.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(60);
 /// Longest wait for further calls after the first ones have failed.
 pub const EVIDENCE_TIMEOUT: Duration = Duration::from_secs(30);
-/// Fewer failed calls may be those of impatient clients.
+/// Minimum number of failed calls that fails a deploy. Fewer may just be clients that gave up
+/// early.
 const ERRORS_MIN: u64 = 3;
 /// Maximum number of further failures that an error names.
 const NAMED_MAX: usize = 3;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Scope<'a> {
-    /// Between two steps: no service that has passed may crash. Its health and its calls may depend on a later step.
+    /// Between two steps: no service that has passed may crash. Health and error rates are ignored,
+    /// as they may depend on a later step.
     Crashes,
-    /// Before a host gives up the old containers of these services: the new ones of the other hosts have to work.
+    /// Before a host retires the old containers of these services: the new ones on the other hosts
+    /// must work.
     Peers(&'a [&'a str]),
     /// Before services leave their old hosts: all others have to work.
     Placed,
@@ -62,11 +67,11 @@ impl Scope<'_> {
     }
 }
 
-/// What some calls say about a new version.
+/// What the call counts indicate about a new version.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Evidence {
     Acceptable,
-    /// Too many have failed, but they are too few to be sure.
+    /// The error rate is too high, but there are too few errors to be sure.
     Doubtful,
     Failing,
 }
@@ -97,7 +102,7 @@ pub fn describe_calls(CallCount { total, errors, .. }: CallCount) -> String {
     format!("{errors} of {total} requests to it failed")
 }
 
-/// One wait for a verdict.
+/// The state of one polling loop that waits for services to be stable.
 #[derive(Debug)]
 pub struct Verification<'a> {
     scope: Scope<'a>,
@@ -106,7 +111,7 @@ pub struct Verification<'a> {
     restarts: HashMap<String, u64>,
 }
 
-/// A reason to wait.
+/// A reason to keep waiting for a service.
 #[derive(Debug)]
 pub struct Doubt<'a> {
     pub status: &'a ServiceStatus,
@@ -123,7 +128,8 @@ impl<'a> Verification<'a> {
         }
     }
 
-    /// Returns `None` if the deploy may go on.
+    /// Returns `None` if the deploy may continue, a reason to keep waiting, or an error if a
+    /// service has failed.
     pub fn judge<'s>(
         &mut self,
         statuses: &'s [ServiceStatus],
@@ -208,7 +214,8 @@ impl<'a> FailedContainer<'a> {
     }
 }
 
-/// Returns a warning for each service of a deploy that has begun to exit with 0, and its container.
+/// Returns a warning, with the container, for each deployed service that has started exiting with
+/// code 0.
 pub fn warnings(statuses: &[ServiceStatus]) -> Vec<(Problem, FailedContainer<'_>)> {
     let covered = statuses.iter().filter(|status| Scope::All.covers(status));
     covered

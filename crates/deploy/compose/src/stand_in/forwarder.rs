@@ -1,5 +1,5 @@
-//! The program of a forwarder: `sidecar stand-in-forwarder ADDRESS… PORT…`. It passes each TCP connection on to the same port of
-//! one of the addresses, and exits once no client uses it.
+//! The forwarder process: `sidecar stand-in-forwarder ADDRESS… PORT…`. It forwards each TCP
+//! connection to the same port on one of the addresses, and exits once no client uses it.
 
 use std::{
     io,
@@ -16,12 +16,13 @@ use tokio::{
     time::{sleep, timeout},
 };
 
-/// Docker's DNS lets a client cache an address for ten minutes.
+/// Idle time before the forwarder exits. Docker's DNS lets a client cache an address for ten
+/// minutes.
 const IDLE_TIME: Duration = Duration::from_secs(11 * 60);
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(2);
 /// Delay after a failed `accept`, as when file descriptors have run out.
 const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
-/// Further clients wait in the kernel's queue.
+/// Maximum number of open connections. Further clients wait in the listen backlog.
 const CONNECTIONS_MAX: usize = 8192;
 
 struct Forwarder {
@@ -57,7 +58,8 @@ async fn listen(port: u16) -> io::Result<TcpListener> {
     }
 }
 
-/// Each listener comes with the port of the targets. Returns after `idle_time` without a new connection, if none is open.
+/// Forwards each listener to its paired target port. Returns once no connection is open and none
+/// has arrived for `idle_time`.
 async fn serve(listeners: Vec<(TcpListener, u16)>, targets: Vec<IpAddr>, idle_time: Duration) {
     let forwarder = Arc::new(Forwarder {
         targets,

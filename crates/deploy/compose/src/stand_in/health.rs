@@ -1,9 +1,11 @@
-//! Health check of a stand-in.
+//! The health check of a stand-in.
 //!
-//! An engine starts a process for each check, which costs far more than all else that a stand-in does. So a check sleeps until the
-//! state changes. The first change is that the service is routed: the container is `starting` before, and `depends_on` waits.
+//! Docker starts a process for each check, which costs far more than everything else a stand-in
+//! does. So a check blocks until the state changes. The first change is that the service becomes
+//! routable: until then the container is `starting`, and `depends_on` waits.
 //!
-//! The stand-in cannot see whether the engine has taken an answer, or has failed to start a check. So it also repeats the state.
+//! The stand-in cannot see whether Docker received a result or failed to start a check, so it also
+//! repeats the state periodically.
 
 use std::{
     io::{self, Read as _},
@@ -17,14 +19,16 @@ use std::{
 use sys::task::until;
 use tokio::{io::AsyncWriteExt as _, net::UnixListener, sync::watch, time::Instant};
 
-/// Abstract name of the socket for checks, in the network of the container.
+/// Name of the abstract Unix socket for checks, in the container's network namespace.
 const SOCKET_NAME: &str = "sidecar-stand-in";
-/// Number of failed checks that make the container unhealthy. One that the engine cannot start counts too.
+/// Number of failed checks that make the container unhealthy. A check that Docker cannot start
+/// counts too.
 pub(crate) const CHECK_RETRIES: u32 = 3;
-/// Pauses before the first repetition of a state, and before later ones.
+/// Delay before the state is first repeated. `PAUSE` applies to later repeats.
 const FIRST_PAUSE: Duration = Duration::from_secs(20);
 const PAUSE: Duration = Duration::from_secs(300);
-/// Time from an answer after which the next check is late. Docker gives up on the start of one after 30 s.
+/// A check that arrives this long after the last reply is late. Docker gives up starting a check
+/// after 30 s.
 const LATE_AFTER: Duration = Duration::from_secs(20);
 /// Maximum number of waiting checks. The oldest one fails.
 const CHECKS_MAX: usize = 16;
@@ -40,7 +44,7 @@ pub(super) fn check() -> io::Result<()> {
     }
 }
 
-/// Answers checks, without end.
+/// Replies to health checks forever.
 pub(super) async fn answer(is_routed_rx: watch::Receiver<bool>) -> io::Result<()> {
     answer_at(
         UnixListener::bind(format!("\0{SOCKET_NAME}"))?,
@@ -67,7 +71,7 @@ async fn answer_at(
                 checks.push(accepted?.0);
             }
             () = until(due) => {
-                // Any of them may be the one for which the engine still waits.
+                // Reply to all waiting checks, since Docker may still be waiting for any of them.
                 for mut check in checks.drain(..) {
                     let _ = check.write_all(&[u8::from(schedule.is_routed == Some(true))]).await;
                 }
@@ -77,12 +81,13 @@ async fn answer_at(
     }
 }
 
-/// The times of the answers. Pure.
+/// Decides when to reply to health checks. Does no I/O.
 #[derive(Default)]
 struct Schedule {
     /// `None` until the service is routed for the first time.
     is_routed: Option<bool>,
-    /// Number of answers since the last change or irregular check, and the time of the latest.
+    /// Number of replies since the last state change or irregular check, and the time of the
+    /// latest.
     answers: Option<(u32, Instant)>,
 }
 
@@ -94,7 +99,8 @@ impl Schedule {
         }
     }
 
-    /// A check is irregular if it is late, or if others are `unanswered`.
+    /// Resets the reply count if a check is irregular: it is late, or others are still
+    /// `unanswered`.
     fn note_check(&mut self, unanswered: usize, now: Instant) {
         self.answers
             .take_if(|(_, at)| unanswered > 0 || now - *at >= LATE_AFTER);

@@ -1,5 +1,6 @@
-//! The program of a lock container: `sidecar stand-in-lock JOB DEPENDENCY…`. It succeeds when this host has the lock of the
-//! job, which Compose then starts. The agent keeps the lock from then on.
+//! The lock container's process: `sidecar stand-in-lock JOB DEPENDENCY…`. It exits successfully
+//! once this host holds the job's lock, and Compose then starts the job. The agent keeps the lock
+//! from then on.
 
 use std::{io, path::Path, time::Duration};
 
@@ -12,9 +13,10 @@ use tokio::{
 use super::{PROXY_DIRECTORY, print};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// Time for which agents may be away, as in a restart. The wait for another host's job has no limit.
+/// How long agents may be unreachable, as during a restart. Waiting for another host's job has no
+/// timeout.
 const PATIENCE: Duration = Duration::from_secs(60);
-/// Time for the agent, which asks several hosts.
+/// Timeout for the agent's reply, for which it queries several hosts.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(30);
 
 pub(super) async fn wait(job: &str, dependencies: &[String]) -> io::Result<()> {

@@ -1,10 +1,12 @@
-//! The program of a stand-in: `sidecar stand-in SERVICE PORT… partner=SERVICE…`. It opens the ports of a service in its
-//! container, lends the sockets to the proxy of the host, and sleeps. No byte of a client passes it.
+//! The stand-in process: `sidecar stand-in SERVICE PORT… partner=SERVICE…`. It opens a service's
+//! ports in its container, hands the sockets to the host's proxy, and sleeps. No client traffic
+//! passes through it.
 //!
-//! `sidecar compose` writes this command line into files that outlast upgrades, so it is as stable as the messages.
+//! `sidecar compose` writes this command line into files that survive upgrades, so it must stay as
+//! stable as the protocol messages.
 //!
-//! A port refuses clients in place of holding them while another service with one of its aliases serves that port, so that
-//! they try the next address of the alias.
+//! While another service with one of its aliases serves the same port, the port refuses clients
+//! instead of holding them, so that they try the alias's next address.
 
 mod forwarder;
 mod health;
@@ -32,25 +34,26 @@ use tokio::{
 pub(crate) use self::health::CHECK_RETRIES;
 use self::sockets::Sockets;
 
-/// First arguments of the program and of its health check.
+/// The subcommand of a stand-in. `CHECK_COMMAND` is that of its health check.
 pub(crate) const COMMAND: &str = "stand-in";
 pub(crate) const CHECK_COMMAND: &str = "stand-in-check";
-/// First argument in the place of a job that a guest skips.
+/// The subcommand that replaces a job which a guest skips.
 pub(crate) const JOB_COMMAND: &str = "stand-in-job";
-/// First argument of the container that waits for the lock of a job.
+/// The subcommand of a container that waits for a job's lock.
 pub(crate) const LOCK_COMMAND: &str = "stand-in-lock";
-/// First argument of a container that occupies an address during a deploy.
+/// The subcommand of a container that reserves an IP address during a deploy.
 pub(crate) const PLACEHOLDER_COMMAND: &str = "stand-in-placeholder";
-/// First argument of a container that forwards a temporary address after a deploy.
+/// The subcommand of a container that forwards a temporary IP address after a deploy.
 pub(crate) const FORWARDER_COMMAND: &str = "stand-in-forwarder";
 /// Mount of the directory with the proxy's socket, relative to the working directory.
 pub(crate) const PROXY_DIRECTORY: &str = "proxy";
-/// Pauses between attempts to connect to the proxy.
+/// Backoff range for connecting to the proxy.
 const RETRY_MIN: Duration = Duration::from_millis(5);
 const RETRY_MAX: Duration = Duration::from_millis(500);
-/// Time for which clients wait without a proxy. None may ever come, as after a move of the state directory.
+/// How long clients are kept waiting without a proxy. It may never return, for example if the state
+/// directory was moved.
 const PROXY_TIMEOUT: Duration = Duration::from_secs(30);
-/// Time for the proxy to close the connections of clients, before the network of the container ends.
+/// Time for the proxy to close client connections before the container's network is torn down.
 const STOP_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Runs a stand-in, its health check, a lock container, a placeholder or a forwarder; `None` for any other command line.
@@ -83,7 +86,7 @@ pub fn run(words: impl Iterator<Item = OsString>) -> Option<ExitCode> {
     })
 }
 
-/// Prints the container's host name, and waits for the end of the input.
+/// Prints the container's hostname, and waits until stdin is closed.
 fn hold_place() -> io::Result<()> {
     writeln!(
         io::stdout(),
@@ -98,7 +101,8 @@ fn block_on(program: impl Future<Output = io::Result<()>>) -> io::Result<()> {
     runtime.enable_all().build()?.block_on(program)
 }
 
-/// Whether `docker compose run` has started this container. That opens its input, which `up` leaves at `/dev/null`.
+/// Whether `docker compose run` started this container. It attaches stdin, which `up` leaves at
+/// `/dev/null`.
 fn is_one_off() -> bool {
     let device = |path| std::fs::metadata(path).ok().map(|file| file.rdev());
     let devices = device("/proc/self/fd/0").zip(device("/dev/null"));
@@ -157,22 +161,25 @@ struct StandIn<'a> {
     sockets: Sockets,
     /// Connection to the latest proxy.
     channel: Option<StandInChannel>,
-    /// Connections to earlier proxies that still run. They close their clients when these end.
+    /// Connections to earlier proxies that are still running. They close their clients when these
+    /// connections close.
     former_channels: Vec<StandInChannel>,
-    /// Time without a proxy.
+    /// How long the stand-in has been without a proxy.
     waited: Duration,
-    /// The last report of any proxy. It stands while clients wait for the next one.
+    /// Whether the service is routable, as last reported by a proxy. The value is kept while
+    /// clients wait for the next proxy.
     is_routed_tx: watch::Sender<bool>,
     last_line: String,
 }
 
 impl StandIn<'_> {
-    /// Serves one proxy after the other, for as long as another can come.
+    /// Connects to the proxy, and reconnects after each disconnect. Returns only if no proxy can
+    /// ever connect again.
     async fn follow_proxies(&mut self) -> io::Error {
         let mut pauses = Backoff::new(RETRY_MIN, RETRY_MAX);
         self.log("waiting for a healthy instance");
         if StandInChannel::connect(Path::new(PROXY_DIRECTORY)).is_err() {
-            // No proxy tells whether the service is there, so the last known state applies.
+            // Without a proxy to say whether the service is up, use the last known state.
             self.sockets.restore();
         }
         loop {
@@ -187,10 +194,11 @@ impl StandIn<'_> {
                     }
                 });
             }
-            // The next proxy may be of 0.4.0, which knows no such filter.
+            // Remove the socket filters: the next proxy may be version 0.4.0, which does not know
+            // about them.
             self.sockets.answer_connects();
             if std::fs::metadata(PROXY_DIRECTORY).is_ok_and(|directory| directory.nlink() == 0) {
-                // The engine starts the container again, and mounts the new directory.
+                // Exit, so that Docker restarts the container and mounts the new directory.
                 return io::Error::other("the agent's state directory was removed");
             }
             if self.waited >= PROXY_TIMEOUT {
@@ -277,7 +285,7 @@ impl StandIn<'_> {
     }
 }
 
-/// If this fails, there is no other place to report it.
+/// Prints a line to stderr. Errors are ignored, as there is nowhere to report them.
 fn print(line: &str) {
     let _ = writeln!(io::stderr(), "{line}");
 }

@@ -11,7 +11,8 @@ use net::linux::stand_in::{PORTS_MAX, answer_connects, parse_port, port_text};
 use routes::PortKey;
 use socket2::{Domain, Socket, Type};
 
-/// File in the container with all ports. After a reboot they are open before the proxy runs, so that their clients wait.
+/// File in the container that lists the open ports. After a reboot they are reopened before the
+/// proxy runs, so that clients wait.
 const PORTS_FILE: &str = "ports";
 /// Maximum number of clients that wait at a port.
 const BACKLOG: i32 = 4096;
@@ -19,7 +20,8 @@ const BACKLOG: i32 = 4096;
 pub(super) struct Sockets(Vec<(PortKey, Socket)>);
 
 impl Sockets {
-    /// Opens those of UDP among these ports. An open TCP port would tell scripts that the service is there.
+    /// Opens only the UDP ports. An open TCP port would make wait scripts think that the service is
+    /// up.
     pub(super) fn open(ports: Vec<PortKey>) -> io::Result<Self> {
         let mut sockets = Self(Vec::new());
         for port in ports.into_iter().filter(|port| port.0 == Protocol::Udp) {
@@ -40,7 +42,7 @@ impl Sockets {
     /// Stores the open ports for [`Self::restore`].
     pub(super) fn store(&self) {
         let lines = Vec::from_iter(self.ports().into_iter().map(port_text));
-        // On a full disk, the proxy names the ports again after a restart.
+        // Ignore a full disk: the proxy requests the ports again after a restart.
         let _ = std::fs::write(PORTS_FILE, lines.join("\n"));
     }
 
@@ -54,7 +56,7 @@ impl Sockets {
         }
     }
 
-    /// Removes the filters with which a proxy has delayed new clients.
+    /// Removes the socket filters that a proxy attached to delay new connections.
     pub(super) fn answer_connects(&self) {
         for (_, socket) in &self.0 {
             answer_connects(socket.as_fd());
@@ -100,7 +102,7 @@ fn bind((protocol, number): PortKey, ip: IpAddr) -> io::Result<Socket> {
     if ip.is_ipv6() {
         socket.set_only_v6(false)?;
     }
-    // Connections and sessions of an earlier socket may still have the port.
+    // Connections or UDP sessions of an earlier socket may still use the port.
     socket.set_reuse_address(true)?;
     socket.bind(&address.into())?;
     if protocol == Protocol::Tcp {

@@ -1,7 +1,8 @@
-//! The time between the stop signal of a stand-in and its end.
+//! Delays a stand-in's exit after its stop signal.
 //!
-//! Compose stops callers before their stand-ins, but an engine that shuts down signals all containers at once. Only the agent can
-//! tell that from a restart, so the stand-in serves on for as long as the agent says.
+//! Compose stops callers before their stand-ins, but a Docker daemon that shuts down signals all
+//! containers at once. Only the agent can distinguish that from a restart, so the stand-in keeps
+//! serving for as long as the agent says.
 
 use std::{path::Path, time::Duration};
 
@@ -11,10 +12,11 @@ use tokio::time::{Instant, sleep, timeout};
 use super::PROXY_DIRECTORY;
 
 const RETRY_PAUSE: Duration = Duration::from_millis(100);
-/// Time for the agent, which may ask the engine.
+/// Timeout for the agent's reply, for which it may query Docker.
 const REPLY_TIMEOUT: Duration = Duration::from_secs(5);
 
-/// Returns at once on a guest, without an agent, and with one of 0.5.0. The engine's kill is the only time limit.
+/// Waits until the agent lets the stand-in exit. Returns at once on a guest, without an agent, or
+/// with a 0.5.0 agent. Docker's SIGKILL is the only time limit.
 pub(super) async fn outlast_callers(service: &str) {
     let signalled = Instant::now();
     loop {

@@ -1,4 +1,4 @@
-//! The rule on data for services with several mounts. `data_model` has the sequences of steps.
+//! The data rule for services with several mounts. `data_model` tests sequences of steps.
 
 use std::slice;
 
@@ -15,7 +15,8 @@ use crate::{
     project::MountRecord,
 };
 
-/// A source with a slash is a directory, and an empty one an anonymous volume.
+/// Parses a mount source: a leading slash means a directory, and an empty string an anonymous
+/// volume.
 fn place(source: &str) -> MountSource {
     match source {
         "" => MountSource::Anonymous("0a1b".into()),
@@ -24,7 +25,8 @@ fn place(source: &str) -> MountSource {
     }
 }
 
-/// A project whose database has these mounts, as `SOURCE:PATH`, on a host with these places.
+/// A project whose database has these mounts, as `SOURCE:PATH`, on a host whose mount sources have
+/// the contents in `places`.
 pub(super) fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
     let mounts = mounts.split_whitespace().map(|mount| {
         let (source, target) = mount.split_once(':').unwrap();
@@ -43,7 +45,7 @@ pub(super) fn shop(mounts: &str, places: &[(&str, Files)]) -> Project {
     project
 }
 
-/// The database, with this source at `/data`.
+/// A running database container with this source mounted at `/data`.
 pub(super) fn running(source: &str) -> LocalContainer {
     let record = MountRecord {
         service: "db".into(),

@@ -1,7 +1,8 @@
-//! The rule on data against a model: all sequences of a few steps on two hosts.
+//! Checks the data rule against a model, for all sequences of a few steps on two hosts.
 //!
-//! Each start of the database writes one order. The model knows which orders each place has, and which place the callers of
-//! each host use. The command sees only what engines and agents would show.
+//! Each start of the database writes one order. The model knows which orders each *place* (volume
+//! or directory) has, and which place each host's clients use. The command sees only what Docker
+//! and the agents would show.
 
 mod world;
 
@@ -25,7 +26,7 @@ enum Step {
     Copy(usize),
     Reinstall(usize),
     Rename,
-    /// The file names another volume or directory.
+    /// Changes the Compose file to use another volume or directory.
     OtherPlace,
 }
 
@@ -53,7 +54,7 @@ fn steps() -> Vec<Step> {
     of_hosts.chain([Step::Rename, Step::OtherPlace]).collect()
 }
 
-/// Runs a command without `--force`. The error is a fault of the rule.
+/// Runs a command without `--force`. An error means a bug in the data rule.
 fn command(
     world: &mut World,
     host: usize,
@@ -73,7 +74,7 @@ fn command(
         .map_err(|fault| format!("the remedy for {code:?} fails: {fault}"))
 }
 
-/// A run that fails halfway has to keep the data too.
+/// Runs `sidecar up`. Even a run that fails halfway must keep the data.
 fn up(world: &mut World, host: usize, flag: UpFlag, tally: &mut Tally) -> Result<(), String> {
     let before = world.clone();
     if world.up(host, flag) {
@@ -86,20 +87,21 @@ fn up(world: &mut World, host: usize, flag: UpFlag, tally: &mut Tally) -> Result
     world.keeps_the_data_of(&before)
 }
 
-/// Does what the refusals say, until the command passes.
+/// Applies the fixes that the errors suggest, until the command passes.
 fn remedy(mut world: World, host: usize, mut names_database: bool) -> Result<(), String> {
     let mut forces = false;
     for _ in 0..5 {
         let before = world.clone();
         match world.compose(host, names_database, forces) {
-            // Of two databases, the user has to give up one.
+            // With two diverged databases, the user has to give up one.
             Ok(()) if before.is_split() => return Ok(()),
             Ok(()) => return world.keeps_the_data_of(&before),
             Err(Code::SecondWriter) => world.remove_orphans(host),
             Err(Code::AbandonedData) => names_database = true,
             Err(Code::OutdatedCopy) if world.has_chosen_database(host) => world.take_home(host),
             Err(_) => {
-                // Only a place that has been in use, or lost data, takes `--force`.
+                // `--force` is needed only for a place that has been in use, or if the data is
+                // lost.
                 forces = world.has_used_place(host) || world.is_split();
                 forces |= !world.copy(host);
                 world.remove_orphans(host);

@@ -257,7 +257,8 @@ fn independent_services_share_a_step_as_far_as_memory_or_the_flag_allow() {
     }
 }
 
-/// `blue` and `green` publish a port each, unless their settings say otherwise.
+/// A host with the services `blue` and `green`, which each publish a port unless their settings say
+/// otherwise.
 fn pair(blue: &Value, green: &Value) -> Host {
     let mut services = json!({ "blue": blue, "green": green });
     for (name, port) in [("blue", "8081"), ("green", "8082")] {

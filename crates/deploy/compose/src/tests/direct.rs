@@ -6,7 +6,8 @@ use super::{
 };
 use crate::{plan::differences, preflight::check_labels};
 
-/// `web` has no data, `shop` names `bus`, and `db` does not.
+/// A project with three callers of `bus`: `web` has no data, `shop` mentions `bus`, and `db` does
+/// not.
 fn callers_of_bus(label: &str) -> Project {
     let volume = |source: &str| json!([{ "type": "volume", "source": source }]);
     project(json!({

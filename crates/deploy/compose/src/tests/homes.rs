@@ -51,7 +51,8 @@ pub(super) fn with_home(
     }
 }
 
-/// The objections to a choice, and its effects if the user insists: the reason of a new home, and whether both copies serve.
+/// Returns the failed checks of a placement, and its effects with `--force`: the reason for a new
+/// home, and whether both copies serve.
 fn outcome(
     project: &Project,
     [before, now]: [&str; 2],

@@ -1,4 +1,4 @@
-//! The containers that stay through changes of the project and of the choice.
+//! Tests which containers survive changes to the project and the placement.
 
 use super::*;
 use crate::{
@@ -10,7 +10,8 @@ use crate::{
     project::targets::{self, PROJECT_VARIABLE},
 };
 
-/// The containers that `up` makes of an override file. Their settings stand for their hash.
+/// The containers that `up` would create from an override file. Their settings text serves as their
+/// hash.
 pub(super) fn containers_of(file: &str) -> Vec<LocalContainer> {
     let services = file
         .lines()
@@ -67,7 +68,7 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Returns the services that `up` recreates, all of which the plan has to foresee.
+    /// Returns the services that `up` recreates, and asserts that the plan predicted all of them.
     pub(super) fn deploy(&mut self, project: &Project, chosen: &str) -> String {
         let (previous, cluster) = (Placement::of_file(&self.file), cluster(&[]));
         let containers = containers_of(&self.file);

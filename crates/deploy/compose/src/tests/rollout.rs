@@ -27,7 +27,7 @@ const WATCH: Duration = Duration::from_millis(200);
 
 #[derive(Debug)]
 struct Run {
-    /// `None` after a kill.
+    /// The result of the deploy; `None` if it was killed.
     outcome: Option<Result<(), Error>>,
     calls: Vec<&'static str>,
     outages: BTreeSet<String>,
@@ -234,7 +234,8 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
                         calls[at], run.output, run.outcome
                     )
                 };
-                // With a broken release, a failure may be one of the way back.
+                // With a broken release, the fault may hit the rollback itself, so errors are
+                // exempt.
                 if fault == Fault::Interruption || (fault == Fault::Error && is_good) {
                     assert!(
                         serves(&run.world, &project) && !run.outages.contains("api"),
@@ -266,7 +267,7 @@ async fn fault_at_any_call_leaves_a_release_that_serves_or_is_repaired() {
     }
 }
 
-/// Among the situations are a server with a pid file, and a renamed service with a `container_name`.
+/// The situations include a server with a PID file, and a renamed service with a `container_name`.
 #[tokio::test(start_paused = true)]
 async fn old_containers_return_after_a_crash() {
     for (before, after) in situations() {
@@ -304,7 +305,7 @@ async fn mounted_files_have_the_version_of_the_containers_that_serve() {
     }
 }
 
-/// Any of the three containers that have started before it may have gone since.
+/// Any of the three containers that started before the direct service may have been removed since.
 #[tokio::test(start_paused = true)]
 async fn direct_service_keeps_its_addresses_through_good_and_broken_releases() {
     let direct = json!({ "scale": 2, "labels": { "SidecarDirect": "true" }, "expose": ["80"] });
@@ -335,7 +336,7 @@ async fn service_with_a_neighbour_serves_throughout_and_ends_at_its_old_addresse
     for (replicas, parallelism) in [(1, 0), (2, 0), (2, 1)] {
         let web = behind_nginx(replicas, parallelism);
         let mut world = running(&json!({ "a": {}, "web": web })).await;
-        // The engine would prefer this lower address.
+        // Free the address of `a`, which is lower and which Docker would prefer.
         world.containers.retain(|one| one.service == "web");
         let version = |image| with_image(&json!({ "web": web }), image);
         let has_old_addresses = |run: &Run| addresses(&run.world) == addresses(&world);
@@ -377,7 +378,7 @@ async fn temporary_addresses_lead_to_the_service_and_later_deploys_reuse_them() 
         let mut world = running(&json!({ "a": {}, "web": web })).await;
         world.containers.retain(|one| one.service == "web");
         let permanent = Vec::from_iter(addresses(&world));
-        // They follow the addresses of `a` and of the old containers.
+        // The temporary addresses come after those of `a` and of the old containers.
         let temporary = (3 + replicas..3 + 2 * replicas)
             .map(|number| IpAddr::from([172, 18, 0, u8::try_from(number).unwrap()]));
         let expected = Vec::from_iter(temporary.map(|address| (address, permanent.clone())));

@@ -1,4 +1,4 @@
-//! The difference between a host's choice and the services that Compose starts.
+//! Tests of the differences between a host's placement and the services that Compose starts.
 
 use std::path::PathBuf;
 
@@ -18,7 +18,7 @@ fn running(service: &str, has_labels: bool) -> LocalContainer {
     }
 }
 
-/// A choice of this version, or of 0.4.0.
+/// A placement written by this version, or by 0.4.0.
 fn placement(services: &str, is_current: bool) -> Placement {
     Placement {
         project: "shop".into(),

@@ -1,7 +1,8 @@
-//! The addresses that the neighbours of a service may know.
+//! Preserves the IP addresses that a service's neighbours may have cached.
 //!
-//! The engine gives a new container the lowest free address, and accepts no wish in a network without a configured subnet. So
-//! placeholders occupy the free addresses below that of the old container.
+//! Docker gives a new container the lowest free address, and does not accept a requested address in
+//! a network without a configured subnet. So placeholders occupy the free addresses below the old
+//! container's.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -19,11 +20,12 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Maximum number of placeholders for one step. Each takes a start of a container.
+/// Maximum number of placeholders for one step. Each costs a container start.
 const PLACEHOLDERS_MAX: usize = 32;
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// Runs a task in which the containers of these services make room for others, which are to get their addresses.
+    /// Runs `task`, which replaces the containers of `services`, with placeholders in place so that
+    /// the new containers get the old IP addresses.
     pub(super) async fn keeping_addresses(
         &self,
         services: &[&str],
@@ -62,7 +64,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .any(|address| cached.contains(address))
     }
 
-    /// Number of containers to start so that the cached addresses of a service answer again, as far as its replicas allow.
+    /// Number of containers to start so that a service's cached addresses work again, as far as its
+    /// replica count allows.
     pub(super) fn missing_at_cached_addresses(
         &self,
         name: &str,
@@ -84,7 +87,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .min(self.release.replicas(name).saturating_sub(permanent))
     }
 
-    /// By network. A fixed address needs no help.
+    /// The services' addresses that neighbours may have cached, by network. Static addresses need
+    /// no placeholders and are left out.
     fn known_addresses(&self, services: &[&str]) -> BTreeMap<String, BTreeSet<IpAddr>> {
         let changes = self.changes();
         let mut known = BTreeMap::<_, BTreeSet<_>>::new();
@@ -121,7 +125,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         while placeholders.len() < PLACEHOLDERS_MAX {
             let (placeholder, addresses) = self.engine.occupy(network).await?;
             if !addresses.iter().any(is_below) {
-                // It may have the very address, if the old container has gone already.
+                // The placeholder may hold the wanted address itself, if the old container is
+                // already gone.
                 self.engine.vacate(placeholder).await;
                 break;
             }
@@ -130,7 +135,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    /// Names the neighbours that may know other addresses of a local service than it has now.
+    /// Warns about neighbours that may have cached an outdated IP address of a local service.
     pub(super) async fn warn_of_lost_addresses(&self, name: &str) {
         if !self.changes().has_neighbours(name) {
             return;

@@ -1,8 +1,9 @@
-//! The addresses of temporary containers after these have gone.
+//! Keeps the IP addresses of temporary containers working after those are removed.
 //!
-//! Docker's DNS has given them out, and a neighbour may cache them for ten minutes, as nginx does with a `resolver`. So a forwarder
-//! takes each, whether the deploy has succeeded or not. The temporary containers of the next deploy take the addresses back, so
-//! that repeated deploys need no more of them.
+//! Docker's DNS has returned these addresses, and a neighbour may cache them for ten minutes, as
+//! nginx does with a `resolver`. So a forwarder takes over each one, whether or not the deploy
+//! succeeded. The next deploy's temporary containers reuse the addresses, so repeated deploys need
+//! no additional ones.
 
 use std::{collections::BTreeSet, net::IpAddr};
 
@@ -21,10 +22,10 @@ use crate::{
     project::LocalContainer,
 };
 
-/// What has become of the temporary addresses in a network.
+/// Whether the temporary addresses in a network still work.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Addresses {
-    /// All of them lead to the service.
+    /// Every temporary address reaches the service.
     Kept,
     Lost,
 }
@@ -36,7 +37,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         name: &str,
         replacement: impl Future<Output = Result<(), Error>>,
     ) -> Result<(), Error> {
-        // The first creation of the image takes seconds, in which no address should be vacant.
+        // Create the forwarder image up front: that takes seconds the first time, and no address
+        // should be unreachable for that long.
         self.tolerate(self.engine.prepare_forwarders().await);
         for network in self.shared_networks(name) {
             for id in &network.forwarders {
@@ -65,7 +67,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         outcome
     }
 
-    /// Notes the addresses that the containers of a service have apart from its old ones.
+    /// Records the containers' IP addresses as temporary, except for their service's old addresses.
     pub(super) fn note_temporary_addresses(&self, containers: &[LocalContainer]) {
         for network in &mut self.changes_mut().shared_networks {
             let own = containers
@@ -141,7 +143,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         })
     }
 
-    /// A server may open a declared port only later.
+    /// Returns the ports to forward: the open ones, plus the exposed ones, which a server may open
+    /// later.
     fn forwarded_ports(&self, containers: &[LocalContainer]) -> BTreeSet<u16> {
         let (mut open, mut exposed) = (Vec::new(), Vec::new());
         for container in containers {

@@ -1,4 +1,4 @@
-//! The waits for healthy containers. A check of their own decides, or else their [ports].
+//! Waits for containers to become healthy, using their own health check or else their [ports].
 
 use std::time::Duration;
 
@@ -24,31 +24,33 @@ const TIMEOUT: Duration = Duration::from_secs(60);
 /// Time for a dependency on another host, which may be pulling its images.
 const DEPENDENCY_TIMEOUT: Duration = Duration::from_secs(600);
 
-/// A `healthcheck` interval from which on the wait for the first check is worth a note.
+/// A `healthcheck` interval of at least this length triggers a note about the slow first check.
 const SLOW_INTERVAL: Duration = Duration::from_secs(10);
-/// Time by which a `start_period` has led to a first check, since `start_interval` is 5 s by default.
+/// With a `start_period`, the first check has run by this time, since `start_interval` defaults to
+/// 5 s.
 const FIRST_CHECK_DUE: Duration = Duration::from_secs(6);
 
-/// The symptoms that a container may have before it is healthy.
+/// Which failures are tolerated while waiting for a container to become healthy.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Patience {
-    /// It replaces one that has worked, so it must not crash.
+    /// The container replaces a working one, so it must not crash.
     None,
-    /// It may end and be restarted, as a program does whose database is not there yet.
+    /// The container may exit and restart, as an application does while its database is not up yet.
     Restarts,
 }
 
 /// The reason why a container is not healthy.
 enum Symptom {
-    /// It may still become so.
+    /// The container may still become healthy.
     Pending(String),
-    /// The same for a missing port.
+    /// Like `Pending`, but the cause is a required port that is not open yet.
     Port(String),
     Final(String),
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// Waits until containers are healthy, and have stayed so for a while. `containers` have their earlier numbers of restarts.
+    /// Waits until containers are healthy and stay healthy for the watch period. The restart counts
+    /// in `containers` are the baseline for detecting crashes.
     pub(super) async fn wait_until_stable(
         &self,
         containers: &[LocalContainer],
@@ -94,7 +96,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         times.max().unwrap_or_default()
     }
 
-    /// Returns the containers as they are when all are healthy.
+    /// Waits until all containers are healthy, and returns their current state.
     pub(super) async fn await_health(
         &self,
         containers: &[LocalContainer],
@@ -110,7 +112,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let Some((container, symptom)) = self.worst(&known, &present, patience).await else {
                 return Ok(Some(present));
             };
-            // A `healthcheck` has a limit of its own, which its author has chosen.
+            // Extend the deadline while the `healthcheck` is starting: it has its own user-defined
+            // limit.
             if container.health == HealthState::Starting
                 && container.restarts == 0
                 && self.changes().options.timeout.is_none()
@@ -129,7 +132,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.wait_until(POLL_INTERVAL, healthy).await
     }
 
-    /// Says once why a container that may be ready is still awaited.
+    /// Explains, once per service, that the deploy is waiting for a long `healthcheck` interval.
     fn explain_slow_check(&self, container: &LocalContainer, began: Instant) {
         let name = &container.service;
         if let Some(interval) = container
@@ -143,7 +146,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
     }
 
-    /// Looks at healthy containers for some time.
+    /// Polls healthy containers for `time`, and returns the first one that becomes unhealthy.
     async fn first_symptom(
         &self,
         containers: &[LocalContainer],
@@ -177,7 +180,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
             match self.symptom(earlier, container, patience).await {
                 None => {}
                 Some(symptom @ Symptom::Final(_)) => return Some((container.clone(), symptom)),
-                // After each batch, it is new to its checks again.
+                // A worker that restarts after each batch of work also restarts its health checks.
                 Some(_) if self.is_restart_tolerated(container) => {}
                 Some(symptom) => pending = Some((container.clone(), symptom)),
             }
@@ -193,7 +196,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
     ) -> Option<Symptom> {
         if has_exited(earlier, container) {
             let reason = self.crash(container).await?;
-            // The successor of a renamed service replaces one that has worked, and that is down meanwhile.
+            // A renamed service gets no second chance: it replaces a working container that is down
+            // in the meantime.
             let is_successor = !self.is_outdated(container)
                 && self
                     .release
@@ -274,7 +278,8 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
     }
 
-    /// The agent's default check tries the exposed ports, which a worker may merely have inherited.
+    /// Whether the agent's health check must pass. Its default check probes the exposed ports,
+    /// which a worker may merely have inherited.
     pub(super) fn must_pass_check(&self, container: &LocalContainer) -> bool {
         self.release.has_own_check(container) || !self.required_ports(container).is_nothing()
     }
@@ -286,14 +291,15 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         }
     }
 
-    /// Runs a task, and fails as soon as one of these containers ends.
+    /// Runs `task`, and fails as soon as one of these containers exits.
     pub(super) async fn guarded<T>(
         &self,
         containers: &[LocalContainer],
         task: impl Future<Output = Result<T, Error>>,
     ) -> Result<T, Error> {
         let mut task = Box::pin(task);
-        // The polls alternate with the task, since a cancelled one would cost its connection to the engine.
+        // Alternate between the task and the polls, since cancelling a poll would drop its
+        // connection to Docker.
         let finished = async || match timeout(POLL_INTERVAL, &mut task).await {
             Ok(outcome) => outcome.map(Some),
             Err(_) => self.require_running(containers).await.map(|()| None),
@@ -359,7 +365,7 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         Ok(())
     }
 
-    /// Returns whether it has become healthy in time.
+    /// Waits for a dependency's container, and returns whether it became healthy before `deadline`.
     async fn await_dependency(&self, id: &str, deadline: Instant) -> Result<bool, Error> {
         let began = Instant::now();
         let verdict = async || {
@@ -424,14 +430,16 @@ with Docker 25 or later, add `start_period: 1m` and `start_interval: 1s` to its 
         self.changes().tolerated_restarts.contains(&restart)
     }
 
-    /// Describes the last exit of a container; `None` if Docker restarts it and that exit is no crash.
+    /// Describes the container's last exit, or returns `None` if it was not a crash and Docker
+    /// restarts the container.
     async fn crash(&self, container: &LocalContainer) -> Option<String> {
         let (code, is_out_of_memory) = (container.exit_code, container.is_out_of_memory);
         let stopped = format!("the container {}", describe_exit(code, is_out_of_memory));
         if !container.is_running {
             return Some(stopped);
         }
-        // Health checks push the exit out of Docker's events while the watch goes on.
+        // Reuse the earlier result: during the watch, health check events push the exit out of
+        // Docker's event buffer.
         if self.is_restart_tolerated(container) {
             return None;
         }

@@ -1,4 +1,5 @@
-//! The run of a job, such as a migration. Its lock container makes the hosts take turns.
+//! Runs a job, such as a migration. The job's lock container ensures that only one host runs it at
+//! a time.
 
 use std::time::Duration;
 
@@ -14,7 +15,7 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Pause between two polls of the log of the lock container.
+/// Interval between polls of the lock container's log.
 const LOG_INTERVAL: Duration = Duration::from_secs(2);
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
@@ -22,7 +23,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.await_dependencies(&[job]).await?;
         let earlier = self.containers(&[job]).await?;
         if earlier.iter().any(LocalContainer::is_up) {
-            // Compose would kill it in the middle of its work.
+            // Compose would kill a job that is still running.
             self.begin(job, "wait for the previous run to finish");
             self.await_end(job).await?;
         }
@@ -32,7 +33,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let Some(failed) = ended.iter().find(|container| !container.has_succeeded()) else {
             return self.engine.change_files(&[job], Event::Success);
         };
-        // The old containers may mount them too.
+        // Restore the previous bind-mounted files, which the old containers may mount too.
         self.tolerate(self.engine.change_files(&[job], Event::Rollback));
         let exit = describe_exit(failed.exit_code, failed.is_out_of_memory);
         let mut error = self
@@ -58,7 +59,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         };
         for container in self.engine.containers(&lock).await? {
-            // It would go on asking, and then keep the lock from the other hosts.
+            // A lock container left running would keep requesting the lock, and then block the
+            // other hosts.
             self.engine.stop(&container, None).await?;
             if container.status == ContainerState::Exited && container.exit_code != 0 {
                 let reason = self.engine.last_lines(&container.id).await.pop();
@@ -88,7 +90,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.wait_until(LOG_INTERVAL, show).await
     }
 
-    /// A job may take any time, and goes on if the command is interrupted. Only its restarts have a limit.
+    /// Waits for a job to exit. A job may run for any length of time, and continues if the command
+    /// is interrupted. Only its restarts have a deadline.
     async fn await_end(&self, job: &str) -> Result<Vec<LocalContainer>, Error> {
         let deadline = self.deadline();
         let is_awaited = |container: &LocalContainer| {

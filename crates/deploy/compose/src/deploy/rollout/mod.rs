@@ -1,9 +1,11 @@
-//! The execution of the steps.
+//! Executes the steps of a deploy.
 //!
-//! Each step is a `task`, or one for each service that it replaces. `replacement` and `job` have their sequences. Old containers
-//! go and return only through `rollback`. `health` and `trial` judge new ones, `addresses` gives them those of the old ones, and
-//! `forwarding` keeps their temporary ones. `routing` has the requests to the agent.
-//! `verify` checks the services that have already passed, and `newcomers` those that come from other hosts.
+//! Each step is one `task`, or one per service that it replaces. `replacement` and `job` contain
+//! the sequences of actions. Only `rollback` retires and restores old containers. `health` and
+//! `trial` check new containers, `addresses` gives them the old IP addresses, and `forwarding`
+//! keeps their temporary addresses working. `routing` makes the requests to the agent. `verify`
+//! rechecks services that already passed, and `newcomers` checks those that move here from other
+//! hosts.
 
 mod addresses;
 mod forwarding;
@@ -34,19 +36,19 @@ use super::{
 };
 use crate::{files::Event, project::LocalContainer, rules::verification::Scope};
 
-/// One run of the command, from its first change on.
+/// The state of one deploy on this host, from its first change onwards.
 pub struct Rollout<'a, E, A> {
     pub release: Release<'a>,
     pub engine: &'a E,
     pub agent: &'a A,
     pub progress: &'a dyn Progress,
-    /// The steps keep its outdated containers, its record and its snapshots up to date.
+    /// The steps update the outdated containers, the record and the snapshots in here as they run.
     pub changes: RefCell<Changes>,
     /// Set by Ctrl-C. The next wait then fails, which undoes the step.
     pub is_interrupted: &'a Cell<bool>,
     /// Whether a host has not confirmed that it routes to a new container.
     pub is_unconfirmed: Cell<bool>,
-    /// Whether the agent has recorded the goal of this deploy. A guest or an older agent does not.
+    /// Whether the agent has recorded this deploy's desired state. Guests and older agents do not.
     pub is_tracked: bool,
 }
 
@@ -140,7 +142,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         outcome
     }
 
-    /// A container that cannot start has the exit code of one that fails later.
+    /// Runs `docker compose up`. A failed start gets the same exit code as a container that turns
+    /// unhealthy.
     async fn up(&self, services: &[&str], existing: Existing) -> Result<(), Error> {
         self.engine.change_files(services, Event::Start)?;
         let started = self.engine.up(services, existing).await;
@@ -163,7 +166,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    /// Removes all containers of a service but the best ones.
+    /// Scales a service down to `kept` containers, preferring to keep running, up-to-date ones at
+    /// cached addresses.
     async fn reduce(&self, service: &str, kept: usize) -> Result<(), Error> {
         let mut containers = self.engine.containers(service).await?;
         containers.sort_by_key(|container| {

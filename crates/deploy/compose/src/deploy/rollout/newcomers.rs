@@ -1,6 +1,8 @@
-//! Services that start on this host while another host serves them, as in a move.
+//! Handles *newcomers*: services that start on this host while another host serves them, as in a
+//! move.
 //!
-//! They share the calls of a working version, so they get the checks of a replacement. Their rollback only removes them.
+//! They take traffic from a working version, so they are checked like a replacement. Rolling them
+//! back only removes them.
 
 use api_types::Instance;
 use problem::Error;
@@ -16,7 +18,7 @@ use crate::{
 };
 
 impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
-    /// Those of this stage.
+    /// Returns the services that this stage starts here while another host serves them.
     pub(super) fn newcomers(&self) -> Vec<&'a str> {
         let (release, changes) = (self.release, self.changes());
         let Some(stage) = changes
@@ -38,7 +40,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         release.services().filter(is_newcomer).collect()
     }
 
-    /// Also watches the services that have come with their data.
+    /// Watches the error rate of newcomers, and of services that moved here with their data.
     pub(super) async fn watch_newcomers(&self, running: &[LocalContainer]) -> Result<(), Error> {
         let (newcomers, moving) = (
             self.newcomers(),
@@ -53,7 +55,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         Box::pin(self.watch_calls(&watched)).await
     }
 
-    /// Removes those that have not passed, and adds the outcome to the failure of a run.
+    /// Removes the newcomers that did not pass their checks, and adds the outcome to `error`.
     pub(super) async fn withdraw_newcomers(&self, error: Error) -> Error {
         self.begin_rollback();
         let mut failed = self.newcomers();

@@ -1,4 +1,4 @@
-//! The keeping of the [`Record`]. A step is recorded before it touches a container.
+//! Maintains the [`Record`]. Each step is recorded before it touches a container.
 
 use std::{cell::RefMut, net::SocketAddr};
 
@@ -35,7 +35,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .get(&container.service)
             .cloned()
             .unwrap_or_default();
-        // A container that returns has the earlier file.
+        // A restored container was created from the previous Compose file.
         let declared = if self.is_outdated(container) {
             earlier.declared.clone()
         } else {
@@ -44,7 +44,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         earlier.required(&declared, &container.exposed)
     }
 
-    /// A program may have opened its ports after the end of its release, and `up` may have replaced it.
+    /// Refreshes the recorded ports of up-to-date containers. A process may have opened ports after
+    /// its deploy, or `up` may have replaced the container.
     pub(super) fn record_ports_of_current(&self) {
         for container in self.release.plan.containers {
             let open = self
@@ -133,7 +134,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Makes the old containers of a service its predecessors. Those of an unfinished run stay, unless others work in their place.
+    /// Records a service's old containers as its predecessors. The predecessors from an unfinished
+    /// run are kept, unless other healthy containers have replaced them.
     async fn record_predecessors(&self, name: &str) -> Result<(), Error> {
         let mut old = self.engine.containers(name).await?;
         old.retain(|container| container.is_up() && self.is_outdated(container));
@@ -149,7 +151,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let ids = old.iter().map(|container| container.id.clone()).collect();
         self.record().unfinished.insert(name.to_owned(), ids);
         let ports = self.ports_of_old(name, &old).await;
-        // A program that hangs now does not lower the bar.
+        // Keep the recorded ports if the old container is hung and listens on none.
         if !ports.open.is_empty() {
             self.record().ports.insert(name.to_owned(), ports);
         }
@@ -158,7 +160,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
 
     async fn ports_of_old(&self, name: &str, old: &[LocalContainer]) -> PortUse {
         let recorded = self.record().ports.get(name).cloned();
-        // A container does not tell the ports of its file from those of its image.
+        // Inspecting a container does not distinguish the Compose file's ports from the image's.
         let (declared, called) = match recorded {
             Some(ports) => (ports.declared, ports.called),
             None => (self.release.declared_ports(name), Ports::new()),
@@ -182,7 +184,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         ports
     }
 
-    /// Records that these services have passed with these containers, and says what their ports leave in doubt.
+    /// Records that these services passed their checks with these containers, and warns about
+    /// suspicious ports.
     pub(super) async fn accept(&self, services: &[&str], containers: &[LocalContainer]) {
         self.end(Ending::Done);
         self.note_passed(services).await;
@@ -202,7 +205,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             let open = ports::open(&listeners);
             let local = at_exposed_port(container, &listeners);
             if let Some(local) = local.filter(|_| open.is_empty()) {
-                // It is no worker, so the agent goes on checking it.
+                // The service is not a worker, so record no ports and let the agent keep checking
+                // it.
                 self.warn(&format!(
                     "{name} listens only on {local}, which other containers cannot reach; make it \
                      listen on 0.0.0.0"
@@ -254,7 +258,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         ports.open = open;
     }
 
-    /// After all steps, the other entries are those of services that have left this host.
+    /// Cleans up the record after the last step. Any entries still pending belong to services that
+    /// left this host.
     pub(super) fn close_record(&self) {
         if self
             .changes()

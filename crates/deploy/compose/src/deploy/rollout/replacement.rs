@@ -1,4 +1,4 @@
-//! The ways to replace the containers of a service.
+//! The strategies for replacing a service's containers.
 
 use docker::ContainerState;
 use problem::Error;
@@ -59,14 +59,16 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Returns the containers of the release.
+    /// Starts new containers alongside the old ones, then retires the old ones in batches. Returns
+    /// the new containers.
     async fn start_first(&self, name: &str) -> Result<Vec<LocalContainer>, Error> {
         let service = self.release.service(name);
         loop {
             let containers = self.engine.containers(name).await?;
             let (running, stopped): (Vec<_>, Vec<_>) =
                 containers.into_iter().partition(LocalContainer::is_up);
-            // Compose would start them. Among them is the batch before this one.
+            // Remove stopped containers, including the previous batch, or Compose would start them
+            // again.
             self.retire(&stopped, &[], Save::Yes).await?;
             self.remove(&stopped).await?;
 
@@ -92,7 +94,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Returns the containers of the release.
+    /// Stops the old containers, then starts and checks the new ones. Returns the new containers.
     async fn stop_first(&self, services: &[&str]) -> Result<Vec<LocalContainer>, Error> {
         self.verify(Scope::Peers(services)).await?;
         let before = self.containers(services).await?;
@@ -102,7 +104,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .await?;
             Existing::ReplaceAll
         } else {
-            // An earlier run has come that far.
+            // An earlier run has already replaced the containers.
             Existing::Keep
         };
         self.heed_interruption()?;
@@ -130,13 +132,15 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             self.note_temporary_addresses(&new);
             new.retain(|container| !self.is_outdated(container));
             if let Err(error) = started {
-                // A container cannot join one that has ended, whose own failure says more.
+                // Prefer to report an exited container: its failure may be why another one could
+                // not join it.
                 new.retain(|container| container.status != ContainerState::Created);
                 self.require_running(&new).await?;
                 return Err(error);
             }
             for container in &mut new {
-                // It may have crashed already.
+                // Count restarts from before the start, since the container may have crashed
+                // already.
                 let earlier = before.iter().find(|earlier| earlier.id == container.id);
                 container.restarts = earlier.map_or(0, |earlier| earlier.restarts);
             }
@@ -144,7 +148,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             Ok(new)
         };
         let new = self.holding(services, before, Box::pin(proof)).await?;
-        // A killed run may have drained one that was there.
+        // A killed run may have left an existing container drained.
         for container in new
             .iter()
             .filter(|container| self.release.instance(container).is_some())
@@ -160,7 +164,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let containers = self.engine.containers(name).await?;
         let (serving, stopped): (Vec<_>, Vec<_>) =
             containers.into_iter().partition(LocalContainer::is_up);
-        // Compose would start them, and their names are needed.
+        // Remove the stopped containers: Compose would start them, and their names are needed.
         self.remove(&stopped).await?;
         let missing = self.missing_at_cached_addresses(name, &serving);
         if missing == 0 {
@@ -178,7 +182,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         )))
     }
 
-    /// Adds containers of a version that has passed, so they are not watched.
+    /// Adds `count` containers of a version that already passed its checks, so they skip the watch
+    /// period.
     async fn scale_up(
         &self,
         name: &str,
@@ -199,8 +204,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.tolerate_unconfirmed(self.guarded(&added, self.await_routes(&added)).await)
     }
 
-    /// A neighbour may also call a container by its own name, such as `shop-web-1`. Compose numbers containers by a label, so the
-    /// rename does not affect it.
+    /// Gives the new containers the names of the old ones, since a neighbour may call a container
+    /// by a name such as `shop-web-1`. Compose numbers containers by a label, so renaming does not
+    /// affect it.
     async fn pass_names_on(
         &self,
         service: &str,
@@ -210,7 +216,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let names = self.record().pending_names.get(service).cloned();
         let names = names.unwrap_or_default();
         let is_vacant = |name: &&String| added.iter().chain(serving).all(|one| one.name != **name);
-        // A container of the first start stays if it has got one of the old addresses.
+        // A temporary container is kept if it got one of the old addresses.
         let staying = serving.iter().filter(|one| self.has_cached_address(one));
         let unnamed = staying
             .chain(added)
@@ -220,7 +226,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Compose names a recreated container by its number, which would undo [`Task::pass_names_on`].
+    /// Restores the names set by [`Task::pass_names_on`], because Compose names a recreated
+    /// container by its number.
     pub(super) async fn keep_names(&self, service: &str) -> Result<(), Error> {
         let stem = |name: &str| name.rsplit_once('-').map(|(stem, _)| stem.to_owned());
         let is_renamed = |old: &&LocalContainer| !old.name.ends_with(&format!("-{}", old.number));
@@ -252,7 +259,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(containers)
     }
 
-    /// The command has named such services before its first step. Only a stage can find another one.
+    /// Tells the user that a service will stop before it is replaced, unless the command already
+    /// said so. Only a stage can find such a service after the first step.
     fn announce_stop(&self, replacement: &Replacement<'_>) {
         let Some(stage) = &self.release.plan.stage else {
             return;

@@ -1,7 +1,8 @@
-//! One operation retires containers, and one restores them.
+//! Retires old containers, and restores them in a rollback.
 //!
-//! A predecessor stays in the engine until its successor has passed: as a container, or as a snapshot if it has to make room. So
-//! the rollback does not depend on the point of the failure, or on the run that has retired it.
+//! A predecessor is kept until its successor passes: as a container, or as a snapshot if the
+//! container must be removed. So a rollback works wherever the failure happened, and whichever run
+//! retired the predecessor.
 
 use std::{collections::BTreeMap, slice};
 
@@ -19,7 +20,8 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Number of containers of a service that stop at a time, as with `docker stop`. Each takes a connection.
+/// Maximum number of a service's containers stopped in parallel, as in `docker stop`. Each needs a
+/// connection.
 const STOPS_MAX: usize = 50;
 
 /// Whether a retired predecessor gets a snapshot.
@@ -29,11 +31,11 @@ pub(super) enum Save {
     No,
 }
 
-/// A predecessor as the engine has it.
+/// An old container that a rollback can restore.
 #[derive(Clone)]
 struct Predecessor {
     container: LocalContainer,
-    /// Only if the container is gone.
+    /// Set only if the container has been removed.
     snapshot: Option<Snapshot>,
 }
 
@@ -44,7 +46,7 @@ impl Predecessor {
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// For containers of these services that have to make room.
+    /// Decides whether to snapshot the services' old containers before they are removed.
     pub(super) fn save_unless_stateful(&self, services: &[&str]) -> Save {
         if self.release.can_roll_back(services) {
             Save::Yes
@@ -53,8 +55,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         }
     }
 
-    /// Drains and stops containers, and then saves the predecessors among them: a stale PID file in the snapshot
-    /// would block the restart. Fails if one of their `successors` ends meanwhile.
+    /// Drains and stops containers, then snapshots the predecessors among them. A snapshot of a
+    /// running container could contain a stale PID file that blocks the restart. Fails if one of
+    /// the `successors` exits meanwhile.
     pub(super) async fn retire(
         &self,
         containers: &[LocalContainer],
@@ -64,7 +67,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut saved = containers.to_vec();
         saved.retain(|container| save == Save::Yes && self.is_predecessor(container));
         for container in &saved {
-            // The snapshot may fail for that, which is better known while the container serves.
+            // Without the image the snapshot may fail, so try it while the container is still
+            // serving.
             if !self.engine.has_image_of(container).await
                 && let Err(mut error) = self.save(container).await
             {
@@ -88,7 +92,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     async fn stop(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut running = containers.to_vec();
         running.retain(|container| container.is_running);
-        // A service is listed before those that join it.
+        // Stop in reverse order, so that containers stop before the service that they join.
         let services = running
             .chunk_by(|one, other| one.service == other.service)
             .rev();
@@ -134,7 +138,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    /// Retires containers for good.
+    /// Drains, stops and removes containers, without a snapshot.
     pub(super) async fn discard(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         Box::pin(self.retire(containers, &[], Save::No)).await?;
         self.remove(containers).await
@@ -165,7 +169,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.with_outcome(error, undone)
     }
 
-    /// Returns a sentence on the release that the service has now.
+    /// Rolls back a replacement if possible, and returns a sentence that says which version now
+    /// runs.
     async fn undo(
         &self,
         Replacement { services, strategy }: &Replacement<'_>,
@@ -186,7 +191,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             ));
         }
         if !old.iter().any(|old| old.container.service == name) {
-            // Otherwise each attempt to repair it would leave one more container.
+            // Remove the failed containers, or each retry of the deploy would leave one more
+            // behind.
             let (earlier, failed): (Vec<_>, Vec<_>) =
                 others.into_iter().partition(|one| self.is_outdated(one));
             if starts_first && earlier.iter().any(LocalContainer::is_up) {
@@ -199,7 +205,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let has_old_address = |new: &LocalContainer| {
             *strategy == Strategy::ViaTemporary && self.has_cached_address(new)
         };
-        // New containers that may run beside the old ones serve until those do.
+        // New containers that do not conflict with the old ones keep serving until those are
+        // restored.
         let (in_the_way, beside): (Vec<_>, Vec<_>) = others
             .into_iter()
             .partition(|new| !starts_first || has_old_address(new) || is_in_the_way(new, &old));
@@ -218,7 +225,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         ))
     }
 
-    /// Gives the retired orphans their places back, and adds the outcome to the failure of a run.
+    /// Restores the retired orphans, and adds the outcome to `error`.
     pub(super) async fn restore_orphans(&self, mut error: Error) -> Error {
         self.begin_rollback();
         let unfinished: Vec<_> = self.record().unfinished.keys().cloned().collect();
@@ -251,7 +258,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(returns.then(|| format!("rolled back: {name} is running again")))
     }
 
-    /// The predecessors that can return, in the order of their services: the reverse of that in which they stop.
+    /// Returns the predecessors that can be restored, in the order of `services`, which is the
+    /// reverse of the stop order.
     fn predecessors(&self, services: &[&str], present: &[LocalContainer]) -> Vec<Predecessor> {
         let changes = self.changes();
         let find = |id: &String| {
@@ -277,7 +285,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .collect()
     }
 
-    /// Lets predecessors serve again, whether they are drained, stopped or removed.
+    /// Puts predecessors back into service, whether they are drained, stopped or removed.
     async fn restore(&self, old: &[Predecessor]) -> Result<(), Error> {
         let (drained, stopped): (Vec<_>, Vec<_>) = old.iter().cloned().partition(Predecessor::runs);
         for predecessor in &drained {
@@ -287,7 +295,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return Ok(());
         }
         let mut started = self.restart(&stopped).await?;
-        // It would not become healthy, so a wait would only delay the other services.
+        // The service was already failing before the deploy, so waiting for it would only delay the
+        // others.
         if self.baseline(&started[0].service).await.was_failing() {
             return self.resume_traffic(&started).await;
         }
@@ -340,8 +349,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(started)
     }
 
-    /// A program that its stop has killed leaves its pid file, and may start only in a new container. That is the fallback,
-    /// since it lacks the secrets that Compose has copied into the old one.
+    /// Recreates the predecessors from their images. A process that was killed on stop leaves its
+    /// PID file, and may only start in a fresh container. This is only the fallback, because the
+    /// new container lacks the secrets that Compose copied into the old one.
     async fn restart_from_image(
         &self,
         mut stopped: Vec<Predecessor>,

@@ -22,17 +22,20 @@ use crate::{
 
 /// Time for all hosts to confirm a route or a drain.
 const CONFIRMATION_TIMEOUT: Duration = Duration::from_secs(30);
-/// The wait for an agent that is away, as in a restart.
+/// How long to retry while the agent is unreachable, as during a restart.
 const RESTART_TIMEOUT: Duration = Duration::from_secs(60);
-/// Time for the open connections of the last instance of a service. They may be idle, and new ones wait meanwhile.
+/// Drain timeout for connections to a service's last instance. It is short because they may be
+/// idle, and new connections wait meanwhile.
 const LAST_CONNECTIONS_TIMEOUT: Duration = Duration::from_secs(1);
-/// Time for its HTTP responses that have begun. An event stream or a WebSocket never ends.
+/// Drain timeout for HTTP responses that the last instance has begun. Event streams and WebSockets
+/// never finish.
 const LAST_RESPONSES_TIMEOUT: Duration = Duration::from_secs(5);
-/// Longest time for its unanswered requests. New ones wait for at most 30 s, in which the next container has to start too.
+/// Maximum drain timeout for the last instance's pending requests. New requests wait at most 30 s,
+/// and the next container must also start within that time.
 const LAST_REQUESTS_TIMEOUT_MAX: Duration = Duration::from_secs(20);
-/// Longest time for open calls that the agent accepts.
+/// The longest drain timeout for open calls that the agent accepts.
 const CALLS_TIMEOUT_MAX: Duration = Duration::from_secs(300);
-/// Time for which a drain outlasts its purpose. Each ends by itself, since this command may be killed.
+/// Extra lifetime of a drain. Drains expire on their own, since this command may be killed.
 const DRAIN_MARGIN: Duration = Duration::from_secs(30);
 /// Interval at which holds and locks are renewed.
 const RENEW_INTERVAL: Duration = Duration::from_secs(1);
@@ -80,7 +83,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 .drain(&container.id, timeout, CONFIRMATION_TIMEOUT, idle)
         };
         let mut commanded = match self.retry(|| drain(idle)).await {
-            // It is no instance, so no host routes to it.
+            // The container is not an instance, so no host routes to it.
             Err(error) if error.is_not_found() => return Ok(()),
             response => response?,
         };
@@ -107,7 +110,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
                 counted(count, "open connection"),
                 print_duration(idle)
             );
-            // A connection pool keeps idle ones open, which is no loss.
+            // Closing the idle connections of a connection pool is harmless, so warn only about
+            // pending requests.
             if self.has_unanswered_requests(container).await {
                 self.warn(&text);
             } else {
@@ -135,7 +139,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         unless_unknown(self.retry(|| self.agent.undrain(&container.id)).await)
     }
 
-    /// The same, unless an operator has drained it before this run.
+    /// Undrains a container, unless an operator drained it before this run.
     pub(super) async fn end_own_drain(&self, container: &LocalContainer) -> Result<(), Error> {
         let was_drained = self
             .release
@@ -148,8 +152,9 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.undrain(container).await
     }
 
-    /// Keeps calls from the instances that a task starts, until it has succeeded. So a release that crashes in its first seconds
-    /// loses none. After a failure, the hold outlasts the drain of these instances, and then expires.
+    /// Withholds traffic from the instances that `task` starts until it succeeds, so a release that
+    /// crashes at startup loses no requests. After a failure, the hold lasts until these instances
+    /// are drained, and then expires.
     pub(super) async fn holding<T>(
         &self,
         services: &[&str],
@@ -195,7 +200,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    /// The names in the cluster of those services that have instances.
+    /// Returns the cluster-wide names of those `services` that are announced.
     fn announced(&self, services: &[&str]) -> Vec<String> {
         let announced = services
             .iter()
@@ -203,7 +208,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         announced.map(|name| self.release.qualified(name)).collect()
     }
 
-    /// A container of plain Compose is none, even if its successor is.
+    /// Whether the container is announced to the cluster. One started by plain Compose is not, even
+    /// if its successor will be.
     pub(super) fn is_instance(&self, container: &LocalContainer) -> bool {
         container.has_labels && self.release.is_announced(&container.service)
     }
@@ -272,7 +278,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .await)
     }
 
-    /// Without an old container that still serves, a missing confirmation is no reason to stop.
+    /// Turns a missing route confirmation into a warning. For use when no old container is still
+    /// serving.
     pub(super) fn tolerate_unconfirmed(&self, routed: Result<(), Error>) -> Result<(), Error> {
         match routed {
             Err(error) if error.exit == Exit::Unrouted => {
@@ -301,12 +308,12 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             task,
         )
         .await;
-        // Otherwise it ends by itself.
+        // If the release fails, the lock expires on its own.
         let _ = self.agent.release_lock(&name).await;
         outcome
     }
 
-    /// The wait for another host has no limit, as for a job.
+    /// Acquires the deploy lock. Waits without a timeout while another host holds it, as for a job.
     async fn await_lock(&self, name: &str) -> Result<(), Error> {
         let mut deadline = Instant::now() + RESTART_TIMEOUT;
         let granted = async || {
@@ -324,7 +331,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.wait_until(POLL_INTERVAL, granted).await
     }
 
-    /// Whether the check of a container selects the primary among the instances, and another host has that.
+    /// Whether the container is a standby: its health check passes only on the primary, and the
+    /// primary is on another host.
     pub(super) async fn is_standby(&self, container: &LocalContainer) -> bool {
         let instances = self.instances(&container.service).await.unwrap_or_default();
         let host = &self.release.plan.cluster.hostname;
@@ -347,7 +355,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         self.agent.instances(&self.release.qualified(service)).await
     }
 
-    /// Repeats a request while the agent is away.
+    /// Retries a request while the agent is unreachable or busy.
     pub(super) async fn retry<T>(
         &self,
         request: impl AsyncFn() -> Result<T, Error>,
@@ -364,7 +372,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 }
 
-/// Runs a task, and renews a hold or a lock meanwhile. A renewal is never cut short, so none arrives after the end.
+/// Runs `task` while periodically renewing a hold or lock. A renewal is never cancelled, so none
+/// can arrive after this function returns.
 async fn renewing<T>(
     renew: impl AsyncFn() -> Result<(), Error>,
     task: impl Future<Output = T>,
@@ -377,14 +386,15 @@ async fn renewing<T>(
     };
     let renewals = async {
         while timeout(RENEW_INTERVAL, ended.notified()).await.is_err() {
-            // The task reports an agent that does not answer, and the agent a lock that it has lost.
+            // Ignore errors: the task reports an unresponsive agent, and the agent reports a lost
+            // lock.
             let _ = renew().await;
         }
     };
     tokio::join!(work, renewals).0
 }
 
-/// There is nothing to end where the agent knows nothing.
+/// Treats "not found" as success: the agent has no such drain or hold to end.
 fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
     match outcome {
         Err(error) if error.is_not_found() => Ok(()),
@@ -392,7 +402,8 @@ fn unless_unknown(outcome: Result<(), Error>) -> Result<(), Error> {
     }
 }
 
-/// The end of a sentence about a healthy instance that some host is not going to route to.
+/// Explains why some hosts will not route to a healthy instance. The text follows the container's
+/// name in a message.
 fn reason_without_route(own: &Instance, all: &[Instance]) -> Option<&'static str> {
     let has_other_mode = |other: &Instance| !other.is_gone() && other.mode != own.mode;
     if own.is_draining() {

@@ -1,4 +1,4 @@
-//! One sequence of actions, with its line of progress and its waits.
+//! One sequence of rollout actions, with its progress line and polling helpers.
 
 use std::{
     cell::{Cell, Ref, RefMut},
@@ -18,7 +18,7 @@ use crate::{
     project::LocalContainer,
 };
 
-/// Pause between two polls of a container.
+/// Interval between polls of a container.
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 pub(super) struct Task<'a, E, A> {
@@ -75,12 +75,12 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         self.rollout.progress.warn(text);
     }
 
-    /// Says a routine fact.
+    /// Prints an informational message.
     pub(super) fn say(&self, text: &str) {
         self.rollout.progress.note(text);
     }
 
-    /// Shows the failure of an action without which the task can go on.
+    /// Reports a failed optional action as a warning.
     pub(super) fn tolerate(&self, outcome: Result<(), Error>) {
         if let Err(error) = outcome {
             self.end(Ending::Failed);
@@ -88,7 +88,7 @@ impl<'a, E: Engine, A: Agent> Task<'a, E, A> {
         }
     }
 
-    /// Polls until it finds something or fails, or the user interrupts the command.
+    /// Calls `poll` until it returns `Some` or fails, or the user interrupts the command.
     pub(super) async fn wait_until<T>(
         &self,
         interval: Duration,

@@ -1,4 +1,5 @@
-//! The watch of new containers once they get calls. Some crash at their first call, and some answer each with an error.
+//! Watches new containers once they get traffic. Some crash on their first request, and some
+//! respond to every request with an error.
 
 use std::time::Duration;
 
@@ -17,13 +18,13 @@ use crate::{
     rules::verification::{EVIDENCE_TIMEOUT, Evidence, describe_calls, pooled},
 };
 
-/// Longest pause between two questions to all hosts for their calls.
+/// Maximum interval between queries to all hosts for their call counts.
 const ASK_INTERVAL: Duration = Duration::from_millis(1250);
-/// Share of failed calls by which a new instance has to be worse than the old ones. A service may fail for other reasons, and
-/// the deploy that fixes that must pass.
+/// How much higher than the old instances' error rate a new instance's must be to fail the deploy.
+/// A service may already be failing, and the deploy that fixes it must pass.
 const ERROR_SHARE_MARGIN: f64 = 0.25;
 
-/// The calls of the watched containers so far.
+/// Call counts of the watched containers so far.
 #[derive(Default)]
 struct Tally {
     total: u64,
@@ -31,7 +32,8 @@ struct Tally {
 }
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// Lasts for half of the watch, unless nothing can call the containers. After an error, it waits for enough calls to decide.
+    /// Watches the containers' error rate for half of the watch period, unless they listen on no
+    /// port. If errors occur, waits longer for enough calls to decide.
     pub(super) async fn watch_calls(&self, containers: &[LocalContainer]) -> Result<(), Error> {
         let mut callable = containers.to_vec();
         callable.retain(|container| !container.is_stand_in && !self.listens_nowhere(container));
@@ -83,7 +85,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         let mut tally = Tally::default();
         for of_service in containers.chunk_by(|one, other| one.service == other.service) {
             let name = &of_service[0].service;
-            // Without figures, the checks alone decide.
+            // Without call stats, only the health checks decide.
             let instances = self
                 .agent
                 .calls(&self.release.qualified(name))
@@ -130,7 +132,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
     }
 }
 
-/// The best old instance sets the bar, since another may be that of a failed deploy.
+/// Returns the highest acceptable error rate. It is based on the best old instance, since others
+/// may be left from a failed deploy.
 fn error_limit(old: &[&Calls]) -> f64 {
     let shares = old.iter().filter_map(|instance| instance.error_share);
     shares.min_by(f64::total_cmp).unwrap_or_default() + ERROR_SHARE_MARGIN

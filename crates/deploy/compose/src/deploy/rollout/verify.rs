@@ -1,4 +1,4 @@
-//! The agent's record of this deploy, and the checks of the services that have already passed.
+//! Reports deploy events to the agent, and rechecks the services that have already passed.
 
 use api_types::Behaviour;
 use deploy_state::{Baseline, DeployEvent};
@@ -13,7 +13,8 @@ use crate::{
 };
 
 impl<E: Engine, A: Agent> Task<'_, E, A> {
-    /// A lost note only weakens the later checks, and the command has warned if the agent rejects them all.
+    /// Sends a deploy event to the agent. Errors are ignored: a lost event only weakens later
+    /// checks, and the command has already warned if the agent rejects all events.
     pub(super) async fn note(&self, event: DeployEvent) {
         if self.rollout.is_tracked {
             let _ = self
@@ -64,7 +65,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             .await;
             return Ok(());
         };
-        // A subject may have needed no step after all.
+        // Report all services of the stage as passed, since some may have needed no step.
         let passed = stage
             .subjects
             .iter()
@@ -77,7 +78,7 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
         Ok(())
     }
 
-    /// Prints nothing while all is well.
+    /// Checks that the services in `scope` are still stable. Prints nothing if they are.
     pub(super) async fn verify(&self, scope: Scope<'_>) -> Result<(), Error> {
         let asks_peers = matches!(scope, Scope::Peers(_));
         if !self.rollout.is_tracked || (asks_peers && self.changes().stage.is_none()) {
@@ -120,7 +121,8 @@ impl<E: Engine, A: Agent> Task<'_, E, A> {
             return error;
         }
         let project = &self.release.project.name;
-        // Without this note, the agent would not recognise a `docker compose down` after a failed first deploy.
+        // Without this event, the agent would not recognise a `docker compose down` after a failed
+        // first deploy.
         let is_noted = self.agent.note(project, &DeployEvent::Failed).await.is_ok();
         if is_noted && self.changes().stage.is_none() {
             let statuses = self.agent.compare(project, false).await.unwrap_or_default();

@@ -1,4 +1,4 @@
-//! Two hosts with their engines and agents, and the truth about their data.
+//! A model of two hosts with their Docker daemons and agents, and the true state of their data.
 
 use std::time::Duration;
 
@@ -31,12 +31,12 @@ pub(super) enum Storage {
     Directory,
 }
 
-/// A host, and the number of one of its places.
+/// A host index, and the index of one of its volumes or directories.
 type Site = (usize, usize);
 
 #[derive(Debug, Clone)]
 struct Data {
-    /// By the time at which they were written.
+    /// The orders, identified by the time at which they were written.
     orders: BTreeSet<u64>,
     made: u64,
     is_copy: bool,
@@ -57,19 +57,19 @@ struct Host {
     has_run_on: [bool; 2],
     databases: Vec<Database>,
     placement: Option<Placement>,
-    /// The place that its callers have last used, while plain Compose runs it.
+    /// The place that this host's clients last used, while plain Compose runs the database.
     plain_place: Option<usize>,
 }
 
 #[derive(Debug, Clone)]
 pub(super) struct World {
     storage: Storage,
-    /// The database in the file.
+    /// The database's service name in the Compose file.
     name: &'static str,
     place: usize,
     hosts: [Host; 2],
     homes: Vec<Home>,
-    /// The place that the callers of spread hosts have last used.
+    /// The place that clients on hosts managed by sidecar last used.
     spread_site: Option<Site>,
     /// Whether the last command has started the database with a warning.
     has_warned: bool,
@@ -113,7 +113,7 @@ fn at(minute: u64) -> Timestamp {
     Timestamp::EPOCH.plus(Duration::from_secs(60 * minute))
 }
 
-/// The steps.
+/// The steps that a user can take.
 impl World {
     pub(super) fn new(storage: Storage) -> Self {
         Self {
@@ -136,7 +136,8 @@ impl World {
         self.place = 1 - self.place;
     }
 
-    /// Against a choice, this is a mistake that `doctor` reports, and the callers' data stays that of the cluster.
+    /// Runs plain `docker compose up`. On a host with a placement, this is a mistake that `doctor`
+    /// reports, and clients keep using the cluster's data.
     pub(super) fn plain_up(&mut self, host: usize) {
         self.start(host, true);
         if self.hosts[host].placement.is_none() {
@@ -165,7 +166,7 @@ impl World {
         self.spread_site.take_if(|site| site.0 == host);
     }
 
-    /// Returns whether there was data to copy.
+    /// Stops the database and copies its data to `host`. Returns whether there was data to copy.
     pub(super) fn copy(&mut self, host: usize) -> bool {
         let Some(from) = self
             .called_sites()
@@ -380,7 +381,7 @@ impl World {
     }
 }
 
-/// The truth.
+/// The true state, which the command cannot see.
 impl World {
     fn orders(&self, (host, place): Site) -> BTreeSet<u64> {
         self.hosts[host].places[place]
@@ -422,7 +423,7 @@ impl World {
         self.called_sites().len() > 1
     }
 
-    /// The number of databases that write to the place of the file.
+    /// The number of databases that write to the place that the Compose file names.
     fn writers(&self, host: usize) -> usize {
         self.hosts[host]
             .databases
@@ -431,8 +432,9 @@ impl World {
             .count()
     }
 
-    /// The limit of the rule: without a container, no engine shows a directory of plain Compose, or that a place was written after
-    /// a copy. A command that would start the database empty, or on such a copy, has to warn.
+    /// Whether a data loss is beyond what the rule can detect: without a container, Docker shows
+    /// neither a directory of plain Compose nor writes made after a copy. A command that would
+    /// start the database empty, or on such a copy, must still warn.
     fn is_excused(&self, site @ (host, place): Site, before: &Self) -> bool {
         let has_container = before.hosts[host]
             .databases
@@ -454,7 +456,7 @@ impl World {
                 || (keeps_its_callers && (self.has_warned || !started_empty)))
     }
 
-    /// Judges the command that has led from `before` to this state.
+    /// Checks that the command which led from `before` to this state lost no data.
     pub(super) fn keeps_the_data_of(&self, before: &Self) -> Result<(), String> {
         if HOSTS
             .iter()
@@ -466,7 +468,7 @@ impl World {
             .spread_site
             .map(|site| self.orders(site))
             .unwrap_or_default();
-        // The first database of the cluster is meant to be that of plain Compose too.
+        // The cluster's first database must also have the data of plain Compose.
         let is_first = before.spread_site.is_none()
             && self
                 .spread_site
@@ -486,7 +488,7 @@ impl World {
     }
 }
 
-/// What the command is shown.
+/// The inputs that the command sees.
 impl World {
     fn place(&self, number: usize) -> MountSource {
         match self.storage {

@@ -1,6 +1,7 @@
-//! An engine and an agent in memory, with one fault at a chosen call.
+//! An in-memory Docker daemon and agent, with one fault at a chosen call.
 //!
-//! A program keeps a pid file while it runs, and does not start beside one. Its image says what else it does.
+//! A container keeps a PID file while it runs, and does not start if one exists. Its image name
+//! selects any other behaviour.
 
 use std::{
     cell::{Cell, RefCell, RefMut},
@@ -32,11 +33,11 @@ use crate::{
 };
 
 pub(super) const CRASHES: &str = "crashes";
-/// It opens only a side port.
+/// An image that opens only a secondary port.
 pub(super) const HANGS: &str = "hangs";
-/// It answers each call with an error.
+/// An image that responds to every call with an error.
 pub(super) const ERRS: &str = "errs";
-/// It is killed in the end, and so leaves its pid file.
+/// An image that ignores the stop signal, is killed, and so leaves its PID file.
 pub(super) const IGNORES_STOP: &str = "ignores-stop";
 const HOLD_TIME: Duration = Duration::from_secs(5);
 
@@ -47,7 +48,7 @@ pub(super) enum Fault {
     Kill,
 }
 
-/// All that outlasts a command.
+/// The state that persists between commands.
 #[derive(Debug, Clone, Default)]
 pub(super) struct World {
     pub(super) containers: Vec<LocalContainer>,
@@ -62,12 +63,12 @@ pub(super) struct World {
     /// Makes the deploy a stage, during which the new containers of another host exit after so many calls.
     pub(super) peer_fails_at: Option<usize>,
     with_pid_file: BTreeSet<String>,
-    /// By service: the exempt IDs, and the end.
+    /// The traffic holds by service: the exempt container IDs, and the expiry time.
     holds: BTreeMap<String, (Vec<String>, Instant)>,
     created: usize,
 }
 
-/// The world during one command.
+/// The fake Docker daemon and agent during one command.
 pub(super) struct Fake<'a> {
     pub(super) project: &'a Project,
     pub(super) world: RefCell<World>,
@@ -76,7 +77,7 @@ pub(super) struct Fake<'a> {
     pub(super) is_interrupted: Cell<bool>,
     pub(super) killed: Notify,
     began: Instant,
-    /// The services that could not answer every call at some moment.
+    /// The services that could not serve every call at some moment.
     pub(super) outages: RefCell<BTreeSet<String>>,
     pub(super) output: RefCell<String>,
 }
@@ -240,7 +241,7 @@ impl<'a> Fake<'a> {
     }
 
     async fn call(&self, name: &'static str) -> Result<RefMut<'_, World>, Error> {
-        // Tasks that run together take turns.
+        // Let parallel tasks interleave.
         yield_now().await;
         for service in self.project.services.keys() {
             let serving = self.world.borrow().serving(service);
@@ -262,7 +263,8 @@ impl<'a> Fake<'a> {
         Ok(self.world.borrow_mut())
     }
 
-    /// Compose continues the numbers of the `present` containers.
+    /// Builds the service's next container. As in Compose, its number follows those of the
+    /// `present` ones.
     fn settings(&self, name: &str, present: &[LocalContainer]) -> LocalContainer {
         let service = &self.project.services[name];
         let numbers = present
@@ -492,10 +494,10 @@ impl Agent for Fake<'_> {
         })
     }
 
-    /// No fault here: a release that errs passes without these figures.
+    /// Injects no fault, since a failing release would pass without these stats.
     async fn calls(&self, _: &str) -> Result<Vec<Calls>, Error> {
         let world = self.world.borrow();
-        // One call in each second, so the watch is over before the second one.
+        // One call per second, so the watch ends before the second call.
         let count = 1 + self.began.elapsed().as_secs();
         let erring = world
             .containers
