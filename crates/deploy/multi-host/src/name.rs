@@ -1,4 +1,5 @@
-//! The cases in which plain Compose and `sidecar up` would act on different projects, such as production and staging.
+//! Detects when plain Compose and `sidecar up` would act on different projects, such as production
+//! and staging.
 
 use std::{collections::BTreeSet, path::Path};
 

@@ -104,7 +104,7 @@ fn assert_answer_survives(request: &Request, answer: String) {
         Request::Lock | Request::FindProbe(..) | Request::AbortMove(_) => {
             assert_messages_survive::<bool>
         }
-        // The second answer is empty.
+        // The second response is empty.
         Request::Offer(_) => assert_messages_survive::<Option<Vec<String>>>,
         Request::Check(_) => assert_messages_survive::<HostReport>,
         Request::Prepare => assert_messages_survive::<Work>,

@@ -1,4 +1,4 @@
-//! The conversions for the messages of earlier versions.
+//! Converts messages to and from the format of earlier versions.
 
 use compose::{
     options::{DeployOptions, Stage},
@@ -15,7 +15,7 @@ use super::{Access, DataMount, HostReport, Input};
 #[serde(default)]
 pub struct StageRequest {
     flags: Vec<String>,
-    /// Not among the flags, where version 0.6.0 would reject it.
+    /// `--move-data`, kept out of `flags` because version 0.6.0 would reject it there.
     moves_data: bool,
     pub commit: Option<String>,
     #[serde(flatten)]
@@ -47,7 +47,8 @@ impl StageRequest {
         }
     }
 
-    /// The laptop has validated the flags, so one that fails here comes from a later version.
+    /// Parses the flags. The laptop has validated them, so an invalid one must come from a newer
+    /// version.
     pub fn options(&self) -> Result<DeployOptions, Error> {
         let mut options = DeployOptions {
             move_data: self.moves_data,
@@ -114,7 +115,8 @@ pub(crate) fn upgrade_report(report: &mut HostReport) {
         }));
 }
 
-/// Hosts before version 0.8.0 suggest `--force` in these exact words, even beside `--move-data`.
+/// Rewords the `--force` hints of hosts before version 0.8.0, which use these exact words even with
+/// `--move-data`.
 pub(crate) fn reword_force(report: &mut HostReport, advice: Advice) {
     let checks = report
         .failed_checks
@@ -127,7 +129,8 @@ pub(crate) fn reword_force(report: &mut HostReport, advice: Advice) {
     }
 }
 
-/// In version 0.6.0, only the checks about data have a bare service name as their subject, and all recommend a label.
+/// Converts a check from version 0.6.0. There, only data checks have a bare service name as their
+/// subject, and all of them recommend a label.
 fn upgrade_check(FailedCheck { id, problem }: &mut FailedCheck) {
     if !problem.subject.is_empty() && !problem.subject.contains('/') {
         id.code = Code::DataAtRisk;

@@ -1,7 +1,8 @@
-//! What `sidecar up` and the session on a host tell each other.
+//! The protocol between `sidecar up` and the session on a host.
 //!
-//! Laptops and hosts upgrade at different times. So every field has a default, which has to mean what earlier versions did, and a new
-//! request goes only to hosts whose [`Revision`] has it. An enum in an answer cannot get a new variant.
+//! Laptops and hosts upgrade at different times. So every field has a default that must match the
+//! behaviour of earlier versions, and a new request goes only to hosts whose [`Revision`] supports
+//! it. An enum in a response cannot get a new variant.
 
 pub mod compat;
 
@@ -22,7 +23,7 @@ use serde::{Deserialize, Serialize};
 
 use self::compat::StageRequest;
 
-/// Counts the additions to the protocol.
+/// The protocol version, incremented with each addition.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct Revision(u32);
 
@@ -34,72 +35,76 @@ impl Revision {
     pub const CURRENT: Self = Self::V0_8;
 }
 
-/// The argument of a session. With it, a host decides on `sudo` before it reads any input.
+/// The options of a session, passed as its command-line argument so that the host can decide on
+/// `sudo` before reading any input.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Opening {
     pub project: String,
-    /// The directory of the first Compose file, below that of `sidecar.yaml`.
+    /// The directory of the first Compose file, relative to that of `sidecar.yaml`.
     pub base: String,
     pub writes_files: bool,
     pub needs_root: bool,
-    /// Whether a session that writes files goes on if the agent does not answer.
+    /// Whether a session that writes files continues if the agent does not respond.
     pub is_agent_optional: bool,
-    /// Arguments of `docker`, which then runs in place of the session.
+    /// If not empty, the host runs `docker` with these arguments instead of a session.
     pub docker: Vec<String>,
-    /// Whether the host prints the greeting before the output of that `docker`.
+    /// Whether the host prints the hello line before the output of the `docker` command.
     pub marks_output: bool,
     /// Whether the user has a terminal, so that the host reports each step as it begins.
     pub has_terminal: bool,
-    /// The directory of the user who has logged in. The host sets it before `sudo`.
+    /// The login user's home directory. The host sets it before switching to `sudo`.
     pub home: String,
 }
 
-/// Each names its answer, if that has any content.
+/// A request from the laptop to a host. Each variant documents its response, unless that is empty.
 #[derive(Debug, Serialize, Deserialize)]
 pub enum Request {
-    /// [`Description`], which is also the first message of a session.
+    /// Returns a [`Description`], which is also the first message of a session.
     Describe,
-    /// Waits for the end of other runs. Answers whether there was one.
+    /// Waits for other runs to finish. Returns whether there was one.
     Lock,
-    /// Answers with the paths whose content the host lacks. A stream for each follows, and a second answer.
+    /// Returns the paths whose content the host lacks. The laptop then sends a stream for each, and
+    /// gets a second response.
     Offer(Manifest),
-    /// [`HostReport`].
+    /// Runs the preflight checks. Returns a [`HostReport`].
     Check(StageRequest),
-    /// Builds and pulls for the checked request. [`Work`].
+    /// Builds and pulls the images for the checked request. Returns [`Work`].
     Prepare,
     /// Fails if `Invite` and `Join` would lack their privileges.
     RequireRoot,
-    /// Answers with a join line.
+    /// Creates an invitation, and returns its join line.
     Invite,
     Join(String),
     /// Installs the files, and runs a stage of a deploy.
     Release(StageRequest),
-    /// Ends a run that has succeeded on all hosts. Unless the host has new files, the stage is not run.
+    /// Ends a run that has succeeded on all hosts. The stage runs only if the host has new files.
     Finish(StageRequest),
-    /// [`Extent`].
+    /// Measures a mount. Returns an [`Extent`].
     Measure(DataMount),
     /// Stops these services. Those that still have their home here start again when the session ends.
     Stop(Vec<String>),
-    /// A stream comes back, and then the checksum.
+    /// Streams a mount's contents to the laptop, and then returns their checksum.
     Send(DataMount),
-    /// A stream follows. Answers with the checksum.
+    /// Fills a mount from the stream that follows. Returns the checksum.
     Receive(DataMount),
-    /// Names the new home of the stopped services.
+    /// Makes the named member the home of the stopped services.
     MoveHome(String),
-    /// The flags of `docker compose logs`, and the services.
+    /// Runs `docker compose logs` with these flags and services.
     Logs(Vec<String>, Vec<String>),
-    /// Creates an empty file in a directory, which another host sees if both mount the same storage. Answers with its name.
+    /// Creates an empty probe file in a directory, which another host sees if both mount the same
+    /// storage. Returns the file's name.
     CreateProbe(DataMount),
-    /// Answers whether a directory has the probe file with this name.
+    /// Returns whether a directory contains the probe file with this name.
     FindProbe(DataMount, String),
     RemoveProbe,
-    /// Stops these services, which have just moved here, unless clients may have written to them. Answers whether it did.
+    /// Stops these services, which have just moved here, unless clients may have written to them.
+    /// Returns whether it did.
     AbortMove(Vec<String>),
-    /// Makes this host the home of these stopped services again, and restarts their containers. Answers with the services whose
-    /// containers a stand-in has replaced since.
+    /// Makes this host the home of these stopped services again, and restarts their containers.
+    /// Returns the services whose containers a stand-in has replaced since.
     RevertMove(Vec<String>),
-    /// [`Teardown`].
+    /// Lists what `sidecar down` would remove. Returns a [`Teardown`].
     PlanTeardown {
         removes_volumes: bool,
         /// The volumes in the checkout. Version 0.7.0 neither sends nor reads them.
@@ -110,28 +115,32 @@ pub enum Request {
     RemoveServices(Vec<String>),
     /// Removes the rest of the planned teardown.
     FinishTeardown,
-    /// Answers with an ID of the content that each of these paths will have; `None` for an unreadable file.
+    /// Returns a content ID for each of these paths as it will be after the upload; `None` for an
+    /// unreadable file.
     Identify(Vec<PathBuf>),
-    /// Has the agent record what the host should run. `hosts` are the names of all members that take part.
+    /// Has the agent record the host's desired state. `hosts` are the names of all members that
+    /// take part.
     Begin {
         revision: ProjectRevision,
         hosts: Vec<String>,
     },
     /// Answers with a [`ServiceStatus`](deploy_state::ServiceStatus) for each service.
     Compare,
-    /// Answers with the end of the log of the container with this ID, without secrets.
+    /// Returns the last log lines of the container with this ID, with secrets masked.
     LastLines(String),
-    /// [`Digest`].
+    /// Returns a [`Digest`] of a mount's files.
     Digest(DataMount),
-    /// [`ImageHistory`] of these variables.
+    /// Returns the [`ImageHistory`] of these variables.
     ImageHistory(Vec<String>),
-    /// Records a run that has passed its last check. It `is_complete` if it covered all hosts and services.
+    /// Records a run that has passed its last check. `is_complete` means that it covered all hosts
+    /// and services.
     RecordSuccess {
         deploy: PastDeploy,
         is_complete: bool,
         covers_all_hosts: bool,
     },
-    /// Prints these logs, also those of later containers, until the session ends. Answers after a moment with whether more can come.
+    /// Follows these logs, including those of later containers, until the session ends. Responds
+    /// after a moment with whether more output can come.
     FollowLogs(LogSelection),
 }
 
@@ -139,7 +148,7 @@ pub enum Request {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct LogSelection {
-    /// Empty for all.
+    /// The services whose logs to show; empty for all.
     pub services: Vec<String>,
     pub tail: Option<String>,
     pub since: Option<String>,
@@ -159,12 +168,12 @@ impl LogSelection {
     }
 }
 
-/// A host, before it has seen the release.
+/// What a host reports about itself before it has seen the release.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Description {
     pub revision: Revision,
-    /// Empty if the session changes nothing, which needs no agent.
+    /// The host's name in the cluster. Empty in a read-only session, which needs no agent.
     pub name: String,
     pub has_key: bool,
     /// The name and address of this host, and then those of all other members, alive or dead.
@@ -174,9 +183,9 @@ pub struct Description {
     pub was_taken_down: bool,
     /// For a project without containers or a placement: another directory with its name and a Compose file.
     pub unused_directory: Option<String>,
-    /// The services of its last placement, or else those that plain Compose runs.
+    /// The services in the host's last placement, or else those that plain Compose runs there.
     pub services: Vec<String>,
-    /// Of all projects, without stand-ins.
+    /// The containers of all projects on the host, without stand-ins.
     pub containers: Vec<Container>,
 }
 
@@ -188,9 +197,9 @@ pub struct Container {
     pub name: String,
     pub image: String,
     pub is_running: bool,
-    /// The home of its data, if that is another host.
+    /// The home of the service's data, if that is another host.
     pub other_home: Option<String>,
-    /// As `docker ps` shows it.
+    /// The status as `docker ps` shows it.
     pub status: String,
     pub ports: String,
 }
@@ -212,7 +221,7 @@ pub struct HostReport {
     pub own_files: Vec<HostFile>,
     /// The forwarded variables that the host has stored before this run, each with a hash of its value.
     pub stored_variables: BTreeMap<String, u64>,
-    /// The variables of which Compose says that they are not set.
+    /// The variables that Compose reports as unset.
     pub unset_variables: BTreeSet<String>,
     /// The other members that run a service of the project.
     pub other_hosts: Vec<String>,
@@ -235,12 +244,13 @@ compose::tuple_struct! {
 #[serde(default)]
 pub struct Service {
     pub name: String,
-    /// Its name in the cluster.
+    /// The service's cluster-wide name.
     pub qualified: String,
     /// Whether plain Compose would start it.
     pub is_active: bool,
     pub is_job: bool,
-    /// Whether this host would run it: it is chosen, or a job that a chosen one awaits.
+    /// Whether this host would run the service: it is placed here, or is a job that a placed
+    /// service depends on.
     pub is_local: bool,
     pub is_built: bool,
     pub image: Option<String>,
@@ -249,7 +259,7 @@ pub struct Service {
     pub depends_on: Vec<String>,
     /// The other services that its settings name, or that are replaced with it.
     pub calls: Vec<String>,
-    /// Those with which it shares files or a namespace.
+    /// The services with which it shares files or a namespace.
     pub shares: Vec<String>,
     pub data: Data,
     /// The name of the member that is its home.
@@ -264,11 +274,12 @@ pub struct Service {
 #[serde(default)]
 pub struct DataMount {
     pub service: String,
-    /// The path in the container, by which the mount sources of two hosts belong together.
+    /// The path in the container, which pairs up the mount sources of two hosts.
     pub target: String,
     /// An absolute path, or the name of a volume.
     pub source: String,
-    /// For a new volume, as `NAME=VALUE`. Without them, Compose warns that it belongs to another project.
+    /// Labels for a new volume, as `NAME=VALUE`. Without them, Compose warns that the volume
+    /// belongs to another project.
     pub labels: Vec<String>,
 }
 
@@ -294,18 +305,18 @@ pub struct Input {
     pub is_in_use: bool,
     /// Whether the source does not exist, so that Docker would create an empty directory.
     pub is_missing: bool,
-    /// Whether the checkout provides files for it.
+    /// Whether the checkout provides files for this mount.
     pub is_sent: bool,
     pub host_files: HostFiles,
     /// Whether a container seems to have written these files.
     pub is_written: bool,
-    /// The source in the present container, if that is another one and has files.
+    /// The current container's source for this mount, if it is different and has files.
     pub previous_source: Option<String>,
 }
 
 impl Input {
-    /// The source that has files which did not come from the checkout. `~` may lead elsewhere than it
-    /// did for the present container.
+    /// Returns the source with files that did not come from the checkout. That may be the previous
+    /// source, since `~` may have resolved differently for the current container.
     pub(crate) fn original(&self) -> Option<&String> {
         match self.host_files {
             HostFiles::Some(_) => Some(&self.mount.source),
@@ -330,18 +341,19 @@ pub enum Access {
     ReadOnly,
     /// A text file or scripts without `:ro`.
     Config,
-    /// The data rule is in charge: this service or another one may store files in it.
+    /// This or another service may store files in the mount, so the data rule applies.
     Data,
 }
 
 /// The files in a mount that did not come from the checkout.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub enum HostFiles {
-    /// The host has not looked.
+    /// The host did not check.
     #[default]
     Unknown,
     None,
-    /// With a hash of them, unless they are too many, too large or unreadable.
+    /// There are such files. Includes their hash, unless they are too many, too large or
+    /// unreadable.
     Some(Option<u64>),
 }
 
@@ -349,9 +361,10 @@ pub enum HostFiles {
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Digest {
-    /// Of their names and sizes.
+    /// A checksum of the files' names and sizes.
     pub listing: String,
-    /// `None` if they are too large to read in a preflight check.
+    /// A checksum of the files' contents; `None` if they are too large to read in a preflight
+    /// check.
     pub contents: Option<String>,
 }
 
@@ -360,7 +373,7 @@ pub struct Digest {
 pub struct Extent {
     /// Whether the mount source has anything but files of the project and an unfinished copy.
     pub has_data: bool,
-    /// Whether it has files, all of which come with the project.
+    /// Whether the mount source has files, all of which come from the project.
     pub is_of_project: bool,
     pub used_bytes: u64,
     pub free_bytes: u64,
@@ -368,7 +381,8 @@ pub struct Extent {
     pub last_write: Option<i64>,
     /// A shell command for the host that moves the files to a backup directory.
     pub backup_command: Option<String>,
-    /// For the changed copy of a rolled-back move: where the host moves it before it receives a new one.
+    /// Where the host will move the modified copy left by a rolled-back move, before it receives a
+    /// new one.
     pub backup: Option<PlannedBackup>,
 }
 
@@ -380,12 +394,13 @@ pub struct PlannedBackup {
     pub free_bytes: Option<u64>,
 }
 
-/// What a host knows of the variables that select images. Unlike other stored values, theirs are no secrets.
+/// A host's history of the variables that select images. Unlike other stored values, these are not
+/// secret.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ImageHistory {
     pub values: BTreeMap<String, String>,
-    /// By variable: the commit that brought its value.
+    /// The commit that set each variable's value.
     pub commits: BTreeMap<String, String>,
     pub deploys: Vec<PastDeploy>,
 }
@@ -395,21 +410,22 @@ pub struct ImageHistory {
 #[serde(default)]
 pub struct Work {
     pub actions: Vec<(String, Action)>,
-    /// Whether its placement, its stand-ins or its orphans need a step too.
+    /// Whether the host's placement, stand-ins or orphans need a step too.
     pub has_more: bool,
     /// Whether the override file has to be rewritten even if no container changes.
     pub is_override_outdated: bool,
     /// The services that the project no longer has, if they are removed.
     pub orphans: Vec<String>,
-    /// The IDs of containers that restart with a dependency, or by `--recreate`. A stage does not see these reasons.
+    /// The IDs of containers that restart with a dependency or because of `--recreate`. A single
+    /// stage cannot determine these itself.
     pub restarted: Vec<String>,
     pub warnings: Vec<Problem>,
-    /// Facts that ask for no action.
+    /// Informational messages that need no action.
     pub notes: Vec<String>,
     pub stops: Vec<StopFirst>,
     /// The pulled images of the services that move to or from this host.
     pub images: Vec<ServiceImage>,
-    /// For each service that moves, its variables such as `PGDATA`.
+    /// The data path variables, such as `PGDATA`, of each service that moves.
     pub data_variables: BTreeMap<String, BTreeMap<String, String>>,
 }
 
@@ -419,7 +435,8 @@ pub struct Work {
 pub struct ServiceImage {
     pub service: String,
     pub reference: String,
-    /// The ID and the registry digests, since the ID depends on the image store. Empty if a dry run has not pulled it.
+    /// The image ID and its registry digests, since the ID depends on the image store. Empty if a
+    /// dry run has not pulled the image.
     pub digests: Vec<String>,
 }
 
@@ -442,6 +459,6 @@ pub struct Teardown {
     pub homes: Vec<String>,
     /// The members that run a service of the project, or whose home would have to be forgotten.
     pub members: Vec<String>,
-    /// What stays, and why.
+    /// Warnings that say what is not removed, and why.
     pub warnings: Vec<Problem>,
 }

@@ -1,6 +1,8 @@
-//! The services that were failing before a deploy. They must not keep a hot fix for another service from any host.
+//! Tracks the services that were already failing before a deploy, so that they cannot block a
+//! hotfix for another service on any host.
 //!
-//! Each gets steps of its own. If one of these fails, the service goes to no further host, and the other steps continue.
+//! Each gets its own steps. If one of those fails, that service is not deployed to further hosts,
+//! and the other steps continue.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +15,13 @@ use super::schedule::RunStep;
 #[derive(Debug)]
 pub struct AlreadyFailing {
     services: BTreeSet<String>,
-    /// Those of them that have failed in this deploy too.
+    /// The already failing services that have failed again in this deploy.
     given_up: BTreeSet<String>,
 }
 
 impl AlreadyFailing {
-    /// A service that moves with its data is left out, since its failure has to roll back the move.
+    /// Collects the failing services. One that moves with its data is excluded, since its failure
+    /// must roll back the move.
     pub fn new(statuses: &[ServiceStatus], steps: &[RunStep]) -> Self {
         let moves = |name: &String| {
             let mut steps = steps.iter();
@@ -37,7 +40,7 @@ impl AlreadyFailing {
         self.services.is_empty()
     }
 
-    /// Whether there are such services, and the deploy has brought others that all work.
+    /// Whether some services were already failing, and the deploy has updated others that all work.
     pub fn are_others_deployed(&self, statuses: &[ServiceStatus]) -> bool {
         let mut others = statuses.iter().filter(|status| {
             status.progress != DeployProgress::Excluded && !self.services.contains(&status.service)
@@ -48,7 +51,8 @@ impl AlreadyFailing {
             && others.all(|status| status.difference.is_none())
     }
 
-    /// Splits the steps that have one of these services. It comes after the other services of its step.
+    /// Gives each already failing service its own steps, after the other services of its original
+    /// step.
     pub fn isolate(&self, steps: &[RunStep]) -> Vec<RunStep> {
         let mut isolated = Vec::new();
         for step in steps {
@@ -76,7 +80,8 @@ impl AlreadyFailing {
         true
     }
 
-    /// Whether an isolated step is left out. As after any failure, nothing is removed once a service has been given up.
+    /// Whether a step is skipped because a service was given up. As after any failure, nothing is
+    /// removed from then on.
     pub fn skips(&self, step: &RunStep) -> bool {
         let removes = stages(step).any(|stage| stage.kind == StageKind::Remove);
         (removes && !self.given_up.is_empty())
@@ -96,7 +101,8 @@ fn subjects(step: &RunStep) -> impl Iterator<Item = &String> {
     stages(step).flat_map(|stage| &stage.subjects)
 }
 
-/// Returns the step of these stages for some of their subjects; `None` if it has none.
+/// Returns a step with only those services of `stages` that `is_kept` accepts, or `None` if there
+/// are none.
 fn restrict(stages: &[(usize, Stage)], is_kept: impl Fn(&String) -> bool) -> Option<RunStep> {
     let mut stages = stages.to_vec();
     for (_, stage) in &mut stages {

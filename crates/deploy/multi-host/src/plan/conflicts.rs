@@ -97,7 +97,7 @@ pub(super) fn refusal(
 /// The copies of a service's data, if it has several.
 #[derive(Default)]
 struct Copies<'a> {
-    /// The size and last write of each. Only root can measure volumes.
+    /// The size and last write time of each copy. Only root can measure volumes.
     summaries: Vec<String>,
     /// The host to which the service would return, if it still has its old copy.
     earlier_home: Option<&'a str>,

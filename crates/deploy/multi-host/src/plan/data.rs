@@ -67,7 +67,7 @@ fn apply_data_rule(
     let mut moves = Vec::new();
     for Service { name, .. } in services(mounts.hosts) {
         let facts = mounts.data_facts(name);
-        // A service that the run leaves out changes no host.
+        // A service that is excluded from the run does not move.
         if !options.includes(name) {
             failed.extend(facts.into_iter().flat_map(|host| host.risks));
             continue;
@@ -90,8 +90,8 @@ fn apply_data_rule(
     moves
 }
 
-/// Only containers show the directory of plain Compose. Without any, a project would leave the data
-/// in that directory behind.
+/// Reports data that may be left in an unknown project directory. Only containers reveal where
+/// plain Compose ran, so without any, its data would be left behind.
 fn lost_directory(mounts: &Mounts<'_>) -> Option<FailedCheck> {
     let hosts = mounts.hosts;
     if hosts

@@ -15,7 +15,7 @@ use crate::messages::{
 /// The user's arguments.
 #[derive(Debug, Clone, Default)]
 pub struct UpOptions {
-    /// Empty for all.
+    /// The services to deploy; empty for all.
     pub services: Vec<String>,
     pub skip: Vec<String>,
     pub replace_secrets: bool,
@@ -45,13 +45,13 @@ impl UpOptions {
     }
 }
 
-/// A host of the file, with its answers so far.
+/// A host from `sidecar.yaml`, with its responses so far.
 #[derive(Debug, Clone, Default)]
 pub struct Host {
     pub destination: String,
-    /// Its services in the file.
+    /// The services listed for the host in `sidecar.yaml`.
     pub listed: Vec<String>,
-    /// Its services at the end of this run.
+    /// The services that the host has at the end of this run.
     pub placement: Vec<String>,
     /// Whether its login shell prints to standard output.
     pub has_banner: bool,
@@ -61,13 +61,13 @@ pub struct Host {
     /// The files whose content this run has sent to it.
     pub received: Vec<String>,
     pub work: Work,
-    /// From the last comparison with what it should run.
+    /// The result of the last comparison with the host's desired state.
     pub statuses: Vec<ServiceStatus>,
     pub teardown: Teardown,
 }
 
 impl Host {
-    /// Marks problems as those of this host.
+    /// Labels problems with this host's name.
     pub fn own(&self, problems: &[Problem]) -> impl Iterator<Item = Problem> {
         problems.iter().map(|problem| Problem {
             part: self.destination.clone(),
@@ -136,7 +136,8 @@ impl Host {
             .map_or(&[], |service| &service.data_mounts)
     }
 
-    /// The services that it has now and not at the end. Those that the project no longer has are orphans.
+    /// The services that leave this host in this run. Services removed from the project are
+    /// orphans, and not included.
     pub fn leaving(&self) -> impl Iterator<Item = &String> {
         self.description
             .services
@@ -145,7 +146,8 @@ impl Host {
     }
 }
 
-/// Each service once. A host's own override file may add one.
+/// Returns the services of all hosts, without duplicates. A host's own override file may add a
+/// service.
 pub(super) fn services(hosts: &[Host]) -> Vec<&Service> {
     let mut all = Vec::<&Service>::new();
     for service in hosts.iter().flat_map(|host| &host.report.services) {

@@ -14,7 +14,7 @@ use crate::messages::{Access, DataMount, HostFiles, Input};
 
 const PART: &str = "files";
 
-/// A copy for which no service has to stop. Hosts are known by their positions.
+/// A copy between hosts for which no service has to stop. Hosts are identified by index.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InputCopy {
     pub from: usize,
@@ -40,7 +40,8 @@ enum Need {
     Warning(&'static str),
 }
 
-/// The host on which a service has files for an input that did not come from the checkout.
+/// Finds another host where the service has files for this input that did not come from the
+/// checkout.
 pub(crate) fn origin<'a>(hosts: &'a [Host], to: usize, new: &Input) -> Option<(usize, &'a Input)> {
     let all = hosts.iter().enumerate().filter(|(from, _)| *from != to);
     let mut all =
@@ -55,7 +56,8 @@ pub(crate) fn origin<'a>(hosts: &'a [Host], to: usize, new: &Input) -> Option<(u
     })
 }
 
-/// Adds to the `moves` and the `failed` checks, and returns the copies.
+/// Plans the copies of input files between hosts. May also add to `moves` and to the `failed`
+/// checks.
 pub(super) fn plan(
     hosts: &[Host],
     options: &UpOptions,
@@ -117,7 +119,7 @@ pub(super) fn plan(
                     }
                     copies.push(pair.copy());
                 }
-                // The data rule decides which files that service has on this host.
+                // The writer runs on this host too, so the data rule decides which files are here.
                 Some(_) if has_local_writer => {}
                 Some(Need::Warning(relation)) => failed.push(pair.warning(relation).into()),
                 Some(Need::Copy | Need::Move) => failed.push(pair.refusal(options).into()),
@@ -127,7 +129,8 @@ pub(super) fn plan(
     copies
 }
 
-/// A running container keeps the directory that it mounted, even after a move has replaced it.
+/// Warns if a reader is already running on the new host: its container keeps the directory that it
+/// mounted, even after a move replaces it.
 fn replaced_under_reader(host: &Host, input: &Input) -> Option<Problem> {
     let name = &input.mount.service;
     let is_running = host
@@ -189,7 +192,7 @@ impl Pair<'_> {
             HostFiles::Unknown => return None,
             HostFiles::None if new.is_in_use && new.is_sent => return None,
             HostFiles::None if new.is_in_use => Need::Warning("is empty, unlike the one"),
-            // Beside the files of the checkout, those of the host may be mere leftovers.
+            // If the checkout also provides files, the host's extra files may be mere leftovers.
             HostFiles::None if new.is_sent && !old.is_written => {
                 Need::Warning("lacks the untracked files that it has")
             }

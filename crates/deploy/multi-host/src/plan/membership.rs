@@ -1,20 +1,22 @@
-//! The way from the listed hosts to one cluster. Only a host that is alone joins.
+//! Plans how the listed hosts form one cluster. Only a host without peers joins.
 
 use problem::Problem;
 
 use super::facts::Host;
 
-/// Hosts are known by their positions.
+/// Which host invites and which hosts join. Hosts are identified by index.
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Joining {
-    /// `None` if all hosts are in a cluster with a key. An invitation gives a key to a host that is alone.
+    /// The host that creates the invitation, or `None` if all hosts are already in a cluster with a
+    /// key. Inviting also gives a lone host a key.
     pub inviter: Option<usize>,
     pub joiners: Vec<usize>,
 }
 
 pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
     let is_alone = |host: &Host| host.description.members.len() <= 1;
-    // A join restarts the agent, and ends the invitations of its guests.
+    // Prefer an established host as the inviter: joining restarts the agent, and ends its guests'
+    // invitations.
     let rank = |host: &Host| {
         (
             is_alone(host),
@@ -68,7 +70,7 @@ pub fn plan(hosts: &[Host], problems: &mut Vec<Problem>) -> Joining {
     }
 }
 
-/// The errors of hosts that have the name of an earlier one.
+/// Returns an error for each host that has the same name as an earlier one.
 pub fn name_conflicts(hosts: &[Host]) -> Vec<Problem> {
     let error = |(index, host): (usize, &Host)| {
         let name = &host.description.name;

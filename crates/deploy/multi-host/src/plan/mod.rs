@@ -1,10 +1,10 @@
-//! The decisions of `sidecar up`, from the facts of all hosts. Pure.
+//! The decisions of `sidecar up`, based on the facts of all hosts. Does no I/O.
 //!
-//! `membership` finds the hosts that join, `placement` the errors in the list of hosts, and
-//! `variables` those that a host lacks. `data` decides what moves or is copied, with the help of
-//! `mounts`, `inputs`, `moves` and `conflicts`. `schedule` has the order of the steps.
-//! `already_failing` knows which failures stop no other service, and `rollback` which moves a
-//! failure undoes. `versions` finds the command that returns to an earlier deploy.
+//! `membership` finds the hosts that must join, `placement` finds errors in the list of hosts, and
+//! `variables` finds variables that a host lacks. `data` decides what is moved or copied, using
+//! `mounts`, `inputs`, `moves` and `conflicts`. `schedule` orders the steps. `already_failing`
+//! tracks failures that must not block other services, and `rollback` the moves that a failure
+//! undoes. `versions` builds the command that returns to an earlier deploy.
 
 pub mod already_failing;
 mod conflicts;

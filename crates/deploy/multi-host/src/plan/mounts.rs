@@ -1,7 +1,8 @@
-//! What the mounts of a project are, given the reports of all hosts.
+//! Classifies a project's mounts using the reports of all hosts.
 //!
 //! A host sees only its own files, so it cannot recognise shared storage, or know that a missing
-//! path is a file on another host. The reports stay as they are, and the planner asks this module.
+//! path is a file on another host. The reports are never modified; the planner queries this module
+//! instead.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -15,18 +16,19 @@ use crate::messages::{Access, Input};
 
 pub(super) struct Mounts<'a> {
     pub(super) hosts: &'a [Host],
-    /// By the position of a host and the name of a service.
+    /// The class for each host index and service name.
     classes: BTreeMap<(usize, &'a str), Class>,
 }
 
 /// What the data mounts of a service are on one host.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Class {
-    /// The host's own verdict is right.
+    /// The host's own classification is correct.
     AsReported(Data),
-    /// The host lacks a configuration file without `:ro`, and takes the path for a data directory.
+    /// The host lacks a configuration file that is mounted without `:ro`, and mistakes the path for
+    /// a data directory.
     MissingFile,
-    /// The host sees the files of the service's home, and takes them for a second copy.
+    /// The host sees the same files as the service's home, and mistakes them for a second copy.
     SharedStorage,
 }
 

@@ -1,6 +1,7 @@
 //! The preflight checks of `--move-data`: what each move has to copy, and whether that is safe.
 //!
-//! Of two copies, only the user knows the good one. So no message here advises deleting either.
+//! If there are two copies, only the user knows which is current, so no message here advises
+//! deleting either.
 
 use std::{collections::BTreeMap, path::Path};
 
@@ -32,20 +33,21 @@ pub struct Transfer {
     pub bytes: u64,
 }
 
-/// A volume or directory on the host with this position.
+/// A volume or directory on the host with this index.
 #[derive(Debug, Clone, Copy)]
 pub struct Location<'a> {
     pub host: usize,
     pub mount: &'a DataMount,
 }
 
-/// Questions to the hosts about their files.
+/// Queries to the hosts about their files.
 pub trait Storage {
     fn measure(&mut self, location: Location<'_>) -> Result<Extent, Error>;
-    /// Whether both are the same files, as with NFS; `None` if the hosts cannot tell.
+    /// Whether both locations are the same storage, as with NFS; `None` if the hosts cannot tell.
     fn is_shared(&mut self, source: Location<'_>, target: Location<'_>) -> Option<bool>;
 
-    /// Returns `None` if the host cannot read the files, or is too old for this request.
+    /// Checksums the files at a location. Returns `None` if the host cannot read them, or is too
+    /// old for this request.
     fn digest(&mut self, location: Location<'_>) -> Option<Digest>;
 }
 
@@ -133,9 +135,9 @@ pub fn preflight(
 struct Preflight<'a> {
     hosts: &'a [Host],
     storage: &'a mut dyn Storage,
-    /// By the receiving host.
+    /// The disk space needed so far, by index of the receiving host.
     needed_bytes: BTreeMap<usize, u64>,
-    /// By the receiving host: the size of the backups that go to another disk.
+    /// The size of the backups that go to another disk, by index of the receiving host.
     backup_bytes: BTreeMap<usize, u64>,
     problems: Vec<Problem>,
 }

@@ -1,4 +1,4 @@
-//! The rules for the whole project: each service has a host, and the hosts agree on the files.
+//! Project-wide checks: every service has a host, and the hosts agree on the files.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +12,8 @@ use crate::{
     project::{Settings, settings::unknown},
 };
 
-/// Gives each host its placement. A service stays where it is in a run with names, and while all its new hosts are skipped.
+/// Sets each host's placement. A service stays where it is if the run names specific services, or
+/// if all its new hosts are skipped.
 pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     let reached: Vec<_> = hosts.iter().flat_map(|host| host.listed.clone()).collect();
     let stays = |name: &&String| {
@@ -27,7 +28,8 @@ pub fn choose(hosts: &mut [Host], settings: &Settings, options: &UpOptions) {
     }
 }
 
-/// A project that takes its name from a directory would start a second time from a clone with another name, without its data.
+/// Fails if the services already run under another project name. A project named after its
+/// directory would start a second time, without its data, from a clone with a different name.
 pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Option<Problem> {
     let containers = || hosts.iter().flat_map(|host| &host.description.containers);
     if containers().any(|container| container.project == project) {
@@ -56,7 +58,7 @@ pub fn renamed_project(hosts: &[Host], project: &str, settings: &Settings) -> Op
     )))
 }
 
-/// The errors in the names of services.
+/// Reports unknown service names, and services that no host is assigned.
 pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> Vec<Problem> {
     let all = services(hosts);
     let known: Vec<_> = all.iter().map(|service| service.name.as_str()).collect();
@@ -77,7 +79,7 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
         is_wanted && !service.is_job && !settings.is_placed(&service.name)
     }));
     let wrong = BTreeSet::from_iter(settings.placed().filter(|listed| !known.contains(listed)));
-    // A misspelt name is one mistake, and its error suggests the right one.
+    // Report a misspelt name only once: its error already suggests the right name.
     let is_meant = |name: &str| {
         wrong.iter().any(|listed| {
             similar(listed, &known)
@@ -86,7 +88,8 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
         })
     };
     for service in unassigned.iter().filter(|service| !is_meant(&service.name)) {
-        // So is a service that was renamed only in the Compose file.
+        // Report only one error for a service that was renamed in the Compose file but not in
+        // sidecar.yaml.
         if unassigned.len() == 1 && wrong.len() == 1 {
             let unknown = errors.remove(0);
             errors.insert(
@@ -110,7 +113,8 @@ pub fn check_names(hosts: &[Host], settings: &Settings, options: &UpOptions) -> 
     errors
 }
 
-/// Files that only some hosts have would give one service different settings. Contents may differ on purpose.
+/// Compares the hosts' Compose and env files. A file that only some hosts have would give one
+/// service different settings. Contents may differ on purpose.
 pub fn compare_files(hosts: &[Host]) -> Vec<Problem> {
     let mut problems = Vec::new();
     for (index, host) in hosts.iter().enumerate() {
@@ -210,7 +214,8 @@ pub fn unlisted(hosts: &[Host], project: &str) -> Option<Problem> {
     })
 }
 
-/// Hosts that have never joined the old server take its replacement for a first deploy. Only the flags show that the user expects data.
+/// Reports stateful services that would start empty. Hosts that never joined the old server mistake
+/// its replacement for a first deploy, so only the flags show that the user expects data.
 pub fn empty_starts(hosts: &[Host], options: &UpOptions) -> Vec<Problem> {
     let is_new =
         |host: &Host| host.description.members.len() <= 1 && host.description.services.is_empty();

@@ -10,8 +10,8 @@ use super::{facts::Host, moves::Move, schedule::RunStep};
 #[derive(Debug)]
 pub struct FailedRun<'a> {
     pub completed: &'a [RunStep],
-    /// A failed stage has stored its placement too. A failed move undoes itself.
-    /// `None` if a check between two steps has failed.
+    /// The step that failed, or `None` if a check between two steps did. A failed stage has still
+    /// stored its placement; a failed move undoes itself.
     pub failed: Option<&'a RunStep>,
 }
 
@@ -38,7 +38,8 @@ impl<'a> FailedRun<'a> {
             .collect()
     }
 
-    /// The stage that gives a host its services and stand-ins after some moves were `reverted`; `None` if it has them.
+    /// Returns the stage that restores a host's services and stand-ins after the `reverted` moves,
+    /// or `None` if nothing has to change.
     pub fn repair(&self, hosts: &[Host], host: usize, reverted: &[&Move]) -> Option<Stage> {
         let mut steps = self.completed.iter().chain(self.failed).rev();
         let last = steps.find_map(|step| step.stage_for(host));

@@ -1,12 +1,15 @@
-//! The stages of a deploy across hosts. [`Graph::next`] decides the order of the services.
+//! Schedules the stages of a deploy across hosts. [`Graph::next`] decides the order of the
+//! services.
 //!
-//! What serves is replaced on one host at a time. What runs nowhere starts on all its hosts at once, and its health is awaited as
-//! late as possible, since it may depend on a later start. Nothing is removed before all else has passed.
+//! A running service is replaced on one host at a time. A service that runs nowhere starts on all
+//! its hosts at once, and its health is checked as late as possible, since it may depend on a later
+//! start. Nothing is removed until everything else has passed.
 //!
-//! A service that moves with its data is down until it starts on its new host. So that host starts its stand-ins before the move,
-//! and the service before all unrelated work. Its
-//! health check follows at once, while the old container still exists for a rollback. That needs its callees to be reachable.
-//! They are not while plain Compose runs them, so then moved services start together and are checked late, like any first start.
+//! A service that moves with its data is down until it starts on its new host. So that host starts
+//! its stand-ins before the move, and the service before all unrelated work. Its health check
+//! follows at once, while the old container still exists for a rollback. That requires its callees
+//! to be reachable, which they are not while plain Compose runs them. In that case, moved services
+//! start together and are checked late, like any first start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -26,7 +29,7 @@ use crate::messages::{Revision, Service};
 pub enum RunStep {
     Copy(InputCopy),
     Move(Move),
-    /// These hosts work at the same time.
+    /// Stages that run in parallel, each on the host with this index.
     Release(Vec<(usize, Stage)>),
 }
 
@@ -42,7 +45,7 @@ impl RunStep {
     }
 }
 
-/// An action for a service, on the host with this position.
+/// An action for a service, on the host with this index.
 #[derive(Debug, Clone, Copy)]
 struct Assignment<'a> {
     service: &'a Service,
@@ -164,7 +167,8 @@ impl<'a> Scheduler<'a> {
         tasks
     }
 
-    /// A job runs once, unless it prepares files that each host has for itself.
+    /// Returns the hosts that run a job: just one, unless the job prepares files that each host
+    /// needs locally.
     fn hosts_of_job(&self, job: &Service) -> Vec<usize> {
         let able = (0..self.hosts.len()).filter(|host| {
             self.hosts[*host]
@@ -196,7 +200,7 @@ impl<'a> Scheduler<'a> {
         Vec::from_iter(open.extract_if(.., |_| is_next.next() == Some(true)))
     }
 
-    /// The position of the first open move that one of these tasks needs.
+    /// Returns the index of the first pending move that one of these tasks depends on.
     fn due_move(&self, tasks: &[Assignment<'a>]) -> Option<usize> {
         let is_concerned = |name: &String| {
             let mut services = tasks.iter().map(|task| task.service);
@@ -211,7 +215,7 @@ impl<'a> Scheduler<'a> {
         let planned = self.open_moves[position];
         let mut all_services = self.hosts.iter().flat_map(|host| &host.report.services);
         if planned.is_reversible && !all_services.any(|service| service.is_unmanaged) {
-            // The health of the moved service may depend on these.
+            // Start new services first, since the moved service's health may depend on them.
             self.add_first_starts(ready);
             self.active_moves.push(planned);
         }
@@ -256,7 +260,8 @@ impl<'a> Scheduler<'a> {
         self.active_moves.clear();
     }
 
-    /// Takes out the tasks that start a service which runs nowhere, unless they wait for a move.
+    /// Removes the tasks that start a service which runs nowhere yet, and schedules them. Tasks
+    /// that wait for a move stay.
     fn add_first_starts(&mut self, tasks: &mut Vec<Assignment<'a>>) {
         let starts: Vec<_> = tasks
             .extract_if(.., |task| {
@@ -274,7 +279,8 @@ impl<'a> Scheduler<'a> {
         self.unchecked
             .extend(tasks.extract_if(.., |task| task.action == Action::Check));
 
-        // Only a replacement has a rollback, so a further host gets a release that has passed.
+        // Replace before starting: only a replacement can be rolled back, so additional hosts get a
+        // release that has already passed.
         for action in [Action::Run, Action::Replace, Action::Start] {
             for host in 0..self.hosts.len() {
                 let batch: Vec<_> = tasks
@@ -317,7 +323,8 @@ impl<'a> Scheduler<'a> {
             .extend((!stages.is_empty()).then_some(RunStep::Release(stages)));
     }
 
-    /// A service stays in the placement of its old host until the end. One with data is only in that of the host which has it.
+    /// Builds a host's stage. A service stays in its old host's placement until the last stage, but
+    /// a stateful one is placed only on the host that has its data.
     fn stage(&self, index: usize, kind: StageKind, subjects: Vec<String>) -> Stage {
         let host = &self.hosts[index];
         let moving: Vec<_> = self

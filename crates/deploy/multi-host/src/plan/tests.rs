@@ -58,7 +58,7 @@ fn all_problems(plan: DataPlan) -> Vec<Problem> {
         .collect()
 }
 
-/// Sets are bits.
+/// A random service. The `u8` fields are bit sets of services or hosts.
 #[derive(Debug, Clone)]
 struct Spec {
     depends_on: u8,
@@ -138,7 +138,7 @@ proptest! {
         prop_assert!(running.is_empty());
     }
 
-    /// The model carries out the steps, and knows what is open, unchecked and running.
+    /// The model executes the steps, and tracks which services are pending, unchecked and running.
     #[test]
     fn schedule_keeps_its_promises(specs in prop::collection::vec(spec(), SERVICES)) {
         let hosts = hosts_with(&specs);
@@ -174,7 +174,7 @@ proptest! {
     }
 }
 
-/// The first host has the data of `db`.
+/// Hosts of which the first has the data of `db`.
 fn with_database(listed_on: &[usize]) -> Vec<Host> {
     let mut hosts = hosts();
     for (index, host) in hosts.iter_mut().enumerate() {
@@ -221,7 +221,8 @@ fn data_has_one_host_and_moves_only_on_request() {
     );
 }
 
-/// All sets of hosts with a volume, and of hosts that list the service. No host knows of another.
+/// Covers all combinations of hosts with a volume and hosts that list the service. No host knows of
+/// another.
 #[test]
 fn accepted_run_leads_callers_to_the_only_copy() {
     let sets = || (1..1 << HOSTS).map(|set| Vec::from_iter(members(set, HOSTS)));

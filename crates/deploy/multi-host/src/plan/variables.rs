@@ -1,4 +1,4 @@
-//! The checks of variables: each has one value on all hosts, or the run names it.
+//! Checks that each variable has the same value on all hosts, and reports those that do not.
 
 use compose::files::Environment;
 use problem::Problem;
@@ -27,7 +27,7 @@ pub(crate) fn check(hosts: &[Host], shell: &Environment, references: &References
                         .fix("set it, or remove it from `environment` in sidecar.yaml"),
                 )
             }
-            // A pipeline turns a missing secret into an empty value.
+            // CI systems turn a missing secret into an empty value.
             (Some(""), _) if hosts.iter().any(|host| changed(host, shell).contains(name)) => {
                 let what = format!("{name} is empty in this shell, and is deployed empty");
                 Some(
@@ -63,7 +63,8 @@ pub(crate) fn reused(host: &Host, shell: &Environment, references: &References) 
     stored.map(describe).collect()
 }
 
-/// A new host lacks the stored values, and a failed deploy may have reached only some hosts.
+/// Fails if the hosts have different stored values for a variable. A new host has none, and a
+/// failed deploy may have reached only some hosts.
 fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
     let stored = |host: &Host| host.report.stored_variables.get(name).copied();
     let is_used = |host: &&Host| !host.placement.is_empty() || stored(host).is_some();
@@ -83,7 +84,8 @@ fn disagreement(name: &str, holder: &Host, hosts: &[Host]) -> Option<Problem> {
     Some(Problem::failed(PART, what).fix(format!("export {name}, and run the command again")))
 }
 
-/// Stored values never leave the hosts, so this machine cannot tell which file one selects.
+/// Warns if an unset variable selects a file. Stored values never leave the hosts, so this machine
+/// cannot tell which file that is.
 fn unknown_path(name: &str, references: &References) -> Option<Problem> {
     let what = format!(
         "{name} selects an env file or secret, but is not set in this shell, so changes to that \
@@ -95,7 +97,8 @@ fn unknown_path(name: &str, references: &References) -> Option<Problem> {
         .then(|| Problem::warning(PART, what).fix(format!("set {name} for each run")))
 }
 
-/// Passes on Compose's warning. In an env file, it may be about the part of a password after a `$`, which must not be printed.
+/// Relays Compose's warnings about unset variables. In an env file, the "variable" may be the part
+/// of a password after a `$`, which must not be printed.
 fn unset(host: &Host, shell: &Environment, references: &References) -> Vec<Problem> {
     let is_variable = |name: &&String| {
         references.used_variables.contains(*name)

@@ -16,7 +16,7 @@ use sys::text::some_of;
 use super::facts::{Host, UpOptions, services};
 use crate::messages::Service;
 
-/// Stands in a command for a value that no host has recorded.
+/// Placeholder in a suggested command for a value that no host has recorded.
 const UNKNOWN: &str = "…";
 
 /// How a run relates to earlier deploys.
@@ -24,28 +24,29 @@ const UNKNOWN: &str = "…";
 pub struct Versions {
     /// The warning that the run reuses images of another commit.
     pub mismatch: Option<Problem>,
-    /// The way back if the run fails.
+    /// How to return to the last working deploy if the run fails.
     pub last_working: Option<Rollback>,
-    /// What the hosts record if it succeeds.
+    /// What the hosts record if the run succeeds.
     pub(crate) this_deploy: PastDeploy,
 }
 
 #[derive(Debug, Default)]
 pub struct Rollback {
-    /// `None` if the deploy had no commit, or uncommitted changes.
+    /// The commit to return to; `None` if that deploy had no commit, or uncommitted changes.
     pub commit: Option<String>,
-    /// `None` if no variable selects an image, so that the commit alone decides.
+    /// The command to run; `None` if no variable selects an image, so that the commit alone
+    /// decides.
     pub command: Option<String>,
     /// The stateful services whose images this run changes.
     pub stateful: Vec<String>,
 }
 
-/// The facts from which [`Versions`] follow.
+/// The inputs from which [`Versions`] is computed.
 pub(crate) struct Run<'a> {
     pub(crate) hosts: &'a [Host],
     pub(crate) options: &'a UpOptions,
     pub(crate) shell: &'a Environment,
-    /// Each with the services whose image it selects.
+    /// The variables used in `image:` keys, each with the services whose image it selects.
     pub(crate) image_variables: &'a BTreeMap<String, BTreeSet<String>>,
     /// Whether the checkout is a proper ancestor of a commit.
     pub(crate) is_behind: &'a dyn Fn(&str) -> bool,
@@ -55,7 +56,7 @@ impl<'a> Run<'a> {
     pub(crate) fn versions(&self) -> Versions {
         let last = self.deploys().max_by_key(|deploy| deploy.number);
         let mismatch = self.mismatch();
-        // The services that the run leaves out keep what they had.
+        // Services excluded from the run keep their recorded values.
         let mut this_deploy = match last {
             Some(last) if !self.options.services.is_empty() => last.clone(),
             _ => PastDeploy::default(),
@@ -192,7 +193,8 @@ impl<'a> Run<'a> {
             .then_some(UNKNOWN)
     }
 
-    /// Returns `None` if the last deploy is the same as this one, or if there was none.
+    /// Describes how to return to the last deploy. Returns `None` if there was none, or if it
+    /// equals this one.
     fn rollback(&self, last: Option<&PastDeploy>, this: &PastDeploy) -> Option<Rollback> {
         let is_first_deploy = self
             .hosts
@@ -244,7 +246,7 @@ impl<'a> Run<'a> {
     }
 }
 
-/// A remark for the advice to roll back; empty without stateful services.
+/// A warning to append to rollback advice; empty if there are no stateful services.
 pub fn downgrade_note(stateful: &[String]) -> String {
     if stateful.is_empty() {
         return String::new();

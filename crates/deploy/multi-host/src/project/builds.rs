@@ -2,7 +2,7 @@
 
 use super::yaml::inside;
 
-/// Paths are below the project's directory.
+/// The inputs of one service's build. Paths are relative to the project directory.
 #[derive(Debug)]
 pub(super) struct BuildSpec {
     pub(super) service: String,
@@ -28,7 +28,8 @@ impl BuildSpec {
     }
 }
 
-/// The path of a pattern up to its first wildcard. `package*.json` has none: it does not stand for the whole context.
+/// Returns the part of a pattern before its first wildcard. `package*.json` gives `None`, since it
+/// does not mean the whole context.
 pub(super) fn fixed_part(context: &str, pattern: &str) -> Option<String> {
     let fixed = pattern
         .split('/')

@@ -29,7 +29,7 @@ pub struct Checkout {
     pub root: PathBuf,
     pub settings: Settings,
     pub references: References,
-    /// Empty outside a repository.
+    /// The files that Git tracks; empty outside a repository.
     pub(super) tracked: BTreeSet<String>,
     /// The files that Git ignores, in a repository that tracks none yet.
     pub(super) ignored: Vec<String>,
@@ -58,7 +58,7 @@ impl Checkout {
                 && !settings.exclude.iter().any(|excluded| excluded == path)
         };
         let references = match References::find(&root, &settings, &is_sent) {
-            // The errors of the settings are the better explanation.
+            // Prefer the errors in sidecar.yaml, which explain the failure better.
             Err(_) if !settings.errors.is_empty() => References::default(),
             found => found?,
         };
@@ -71,7 +71,7 @@ impl Checkout {
         })
     }
 
-    /// Names this checkout to the hosts.
+    /// Identifies this checkout to the hosts, as `HOSTNAME:PATH`.
     pub fn sender(&self) -> String {
         format!("{}:{}", sys::hostname(), self.root.display())
     }
@@ -133,7 +133,8 @@ impl Checkout {
                     target,
                 }));
             }
-            // As in Git, so that the umasks of two users make no release.
+            // Normalise the mode as Git does, so that users' different umasks do not look like a
+            // change.
             if is_tracked && content.mode != LINK {
                 content.mode = if content.mode & EXECUTABLE == 0 {
                     0o644
@@ -155,7 +156,8 @@ impl Checkout {
         if manifest.entries.len() > FILES_MAX {
             return Err(too_many());
         }
-        // Version 0.6.0 has sent these, and a service may still use them.
+        // Do not delete ignored files from the hosts: version 0.6.0 uploaded them, and a service
+        // may still use them.
         manifest.excluded.extend(
             self.ignored
                 .iter()
@@ -165,7 +167,8 @@ impl Checkout {
         Ok(manifest)
     }
 
-    /// The file to send for a path. A secret or a certificate is often a link to a place that no host has.
+    /// Returns the file to upload for a path. Symlinks to secrets and certificates are resolved,
+    /// since their targets often exist on no host.
     pub fn source(&self, path: &str) -> PathBuf {
         let file = self.root.join(path);
         if self.is_secret(path)
@@ -177,7 +180,7 @@ impl Checkout {
         }
     }
 
-    /// What the user may expect on the hosts, although it is not sent.
+    /// Reports files and variables that the user may expect on the hosts, but that are not sent.
     pub fn omissions(&self, manifest: &Manifest) -> io::Result<Vec<Problem>> {
         let mut problems = Vec::new();
         let (mut left_out, mut untracked) = if self.tracked.is_empty() {
@@ -282,7 +285,8 @@ impl Checkout {
             && !self.tracked.contains(path)
     }
 
-    /// The settings would make a new image of each move. An override file is that of this machine, if it is a host or a guest.
+    /// Whether a file is sidecar's own, and so never uploaded. sidecar.yaml would change the built
+    /// images with every move, and an override file belongs to this machine, as a host or guest.
     pub(super) fn is_own(&self, path: &str) -> bool {
         let is_override = || {
             fs::read_to_string(self.root.join(path))
@@ -311,7 +315,8 @@ impl Checkout {
         self.files_in("", &left_out)
     }
 
-    /// Without the error, a checkout that lacks the build would delete it on the hosts.
+    /// Lists the files of an `include` path. Fails if there are none, since a checkout without the
+    /// build output would delete it on the hosts.
     fn included_files(&self, path: &str) -> io::Result<BTreeSet<String>> {
         let files = match self.root.join(path).exists() {
             true => self.files_in(path, &[])?,

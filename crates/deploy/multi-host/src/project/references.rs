@@ -1,6 +1,7 @@
-//! What has to be known of the Compose files before a host can read them: the project's name, and the files that they name.
+//! Reads what the laptop must know about the Compose files before a host can parse them: the
+//! project name, and the files that they refer to.
 //!
-//! All else is left to Compose on the hosts, and so are the mistakes in these files.
+//! Everything else, including reporting errors in these files, is left to Compose on the hosts.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -23,12 +24,12 @@ use super::{
 };
 
 pub const NAME_VARIABLE: &str = "COMPOSE_PROJECT_NAME";
-/// Variables of every login, for which nobody expects the values of another machine.
+/// Variables that every login shell sets, which nobody expects to be forwarded to another machine.
 const LOGIN_VARIABLES: [&str; 8] = [
     "HOME", "HOSTNAME", "LANG", "PATH", "PWD", "SHELL", "TERM", "USER",
 ];
 
-/// Paths are below the project's directory.
+/// What the Compose files refer to. Paths are relative to the project directory.
 #[derive(Debug, Default)]
 pub struct References {
     pub name: String,
@@ -37,11 +38,12 @@ pub struct References {
     pub base: String,
     /// The services outside of profiles, without jobs.
     pub services: Vec<String>,
-    /// Variables that the files use, and that only this process has with their present value.
+    /// Variables that the files use, and whose current value exists only in this shell.
     pub shell_variables: BTreeSet<String>,
     /// The variables that the Compose files use, and those that env files use in the form `${NAME}`.
     pub(crate) used_variables: BTreeSet<String>,
-    /// The uses by services with `profiles`, which are listed only here: each variable with those services.
+    /// Variables used by services with `profiles`, each with those services. Such uses are not in
+    /// `used_variables`.
     pub(crate) profile_variables: BTreeMap<String, BTreeSet<String>>,
     /// The forwarded variables in `image:` keys, each with the services whose image it selects.
     pub(crate) image_variables: BTreeMap<String, BTreeSet<String>>,
@@ -54,7 +56,7 @@ pub struct References {
     /// The sources of bind mounts, secrets and env files that are relative to the project or to `~`.
     pub(crate) binds: Vec<Bind>,
     pub(super) builds: Vec<BuildSpec>,
-    /// Unlike the output of Compose, this includes the volumes that no service mounts.
+    /// The declared volumes. Unlike Compose's output, this includes those that no service mounts.
     pub(crate) volumes: Declarations,
     /// The files of secrets and configs.
     pub(super) secrets: BTreeSet<String>,
@@ -65,7 +67,7 @@ pub struct References {
 pub(crate) struct Bind {
     /// Relative to the project's directory. It may begin with `..` or `~`.
     pub(crate) source: String,
-    /// Empty for a secret or an env file.
+    /// The path in the container; empty for a secret or an env file.
     pub(crate) target: String,
     pub(super) is_read_only: bool,
 }
@@ -92,7 +94,8 @@ struct Reader<'a> {
 }
 
 impl References {
-    /// `is_sent` says whether the hosts get an override file with a default name.
+    /// Reads the project's Compose files. `is_sent` says whether an override file with a default
+    /// name is uploaded to the hosts.
     pub fn find(
         root: &Path,
         settings: &Settings,
@@ -236,14 +239,14 @@ impl Reader<'_> {
             .collect()
     }
 
-    /// Empty for a file that only the hosts have.
+    /// Reads a project file. Returns an empty string for a file that only the hosts have.
     fn text(&self, path: &str) -> String {
         user_file::read(&self.root.join(path), FILE_BYTES_MAX)
             .map(|text| text.to_string())
             .unwrap_or_default()
     }
 
-    /// Reads a Compose file whose paths begin at `base`, and returns its `name`.
+    /// Reads a Compose file whose paths are relative to `base`, and returns its `name`.
     fn read(&mut self, path: &str, base: &str) -> Option<String> {
         let text = self.text(path);
         if text.starts_with(OVERRIDE_HEAD) || !self.found.compose_files.insert(path.to_owned()) {
@@ -404,8 +407,9 @@ impl Reader<'_> {
         self.search(&rest, base, None);
     }
 
-    /// Looks at all depths, since anchors may stand anywhere. The parser limits the depth. `optional` is the service with
-    /// `profiles` to which the value belongs.
+    /// Recursively finds variables and files in `value`, since YAML anchors can be anywhere. The
+    /// parser limits the depth. `optional` is the service with `profiles` that the value belongs
+    /// to.
     fn search(&mut self, value: &Value, base: &str, optional: Option<&str>) {
         variables::names(value.as_str().unwrap_or_default())
             .for_each(|name| self.note_variable(name, optional));
@@ -486,7 +490,7 @@ fn directory_of(path: &str) -> String {
     path.rsplit_once('/').unwrap_or_default().0.to_owned()
 }
 
-/// The items of a text, a list, or a list of `path:`.
+/// Returns the strings in a value that is a string, a list, or a list of `path:` entries.
 fn raw_texts(value: &Value) -> impl Iterator<Item = &str> {
     let texts = items(value)
         .iter()

@@ -1,4 +1,4 @@
-//! `sidecar.yaml`. Pure.
+//! Parses and validates `sidecar.yaml`.
 
 use compose::files::Label;
 use problem::Problem;
@@ -41,7 +41,7 @@ const RESERVED_VARIABLES: [&str; 11] = [
     "PATH",
     "PWD",
 ];
-/// Each host takes a process, three pipes and two threads.
+/// Maximum number of hosts. Each needs a process, three pipes and two threads.
 const HOSTS_MAX: usize = 64;
 
 #[derive(Debug, Default)]
@@ -58,7 +58,7 @@ pub struct Settings {
     /// Paths that are sent although Git does not track them.
     pub include: Vec<String>,
     pub exclude: Vec<String>,
-    /// The settings above are those that could be read in spite of these.
+    /// The errors in the file. The other fields hold whatever could still be read.
     pub errors: Vec<Problem>,
     /// The file's name, for messages.
     pub title: String,
@@ -187,7 +187,7 @@ impl Settings {
 
     fn read_environment(&mut self, value: &Value) {
         for item in self.names(&["environment"], value) {
-            // Whatever follows a name may be a secret.
+            // Keep only the name for messages, since whatever follows it may be a secret.
             let (name, _) = split_name(&item);
             let error = if !is_name(&item) {
                 format!(
@@ -241,7 +241,7 @@ impl Settings {
         for path in self.names(&[key], value) {
             match inside("", &path).filter(|path| !path.is_empty() && !path.contains('*')) {
                 Some(path) => paths.push(path),
-                // Such a file is on the hosts.
+                // An absolute path refers to a file on the hosts.
                 None if key == "env_files" && path.starts_with('/') => paths.push(path),
                 None => self.reject(
                     &[key, &path],
@@ -303,7 +303,8 @@ impl Settings {
         Problem::failed("file", format!("{}{line}: {text}", self.title))
     }
 
-    /// The parser keeps no positions, so this finds each key of a path after the one before.
+    /// Finds the line of a key path by searching for each key after the previous one, since the
+    /// parser keeps no positions.
     fn line_of(&self, key_path: &[&str]) -> Option<usize> {
         let is_in_word = |char: char| char.is_alphanumeric() || "-_.@/".contains(char);
         let mut found = None;
@@ -322,7 +323,7 @@ impl Settings {
     }
 }
 
-/// Names an unknown word, and the one that may be meant.
+/// Formats an error for an unknown key or service, with a suggestion if one is similar.
 pub fn unknown(kind: &str, word: &str, known: &[&str]) -> String {
     if kind == "service" && word.contains([',', ' ']) {
         return format!(
@@ -339,7 +340,7 @@ pub fn unknown(kind: &str, word: &str, known: &[&str]) -> String {
     }
 }
 
-/// The name that Compose makes of a text.
+/// Normalises a string to a project name, as Compose does.
 pub(crate) fn project_name(text: &str) -> String {
     let mut name = text.to_lowercase();
     name.retain(|char| char.is_ascii_alphanumeric() || "-_".contains(char));

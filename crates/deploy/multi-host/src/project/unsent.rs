@@ -31,14 +31,16 @@ pub(crate) struct LocalSource {
 }
 
 impl LocalSource {
-    /// Whether it has a user's own settings, such as `~/.aws`. A host has others, or needs none.
+    /// Whether the source is a user's personal configuration, such as `~/.aws`. A host has its own,
+    /// or needs none.
     pub(crate) fn is_personal(&self) -> bool {
         self.title.starts_with("~/.")
     }
 }
 
 impl Checkout {
-    /// Returns `None` for a volume or an absolute path, which belong to the host. A host cannot name any other file this way.
+    /// Finds the local source of an input. Returns `None` for a volume or an absolute path, which
+    /// belong to the host. A host cannot use this to name any other local file.
     pub(crate) fn local_source(&self, input: &Input) -> Option<LocalSource> {
         if let Some(path) = &input.project_path {
             return self.locate(&inside("", path)?);
@@ -68,7 +70,8 @@ impl Checkout {
         })
     }
 
-    /// The unsent files of a mount, relative to it. `nested` are the project's other mounts, which are judged by themselves.
+    /// Lists a mount's files that are not uploaded, relative to the mount. `nested` are the
+    /// project's other mounts, which are checked separately.
     pub(crate) fn unsent_in(
         &self,
         source: &LocalSource,
@@ -126,7 +129,7 @@ impl Checkout {
         } else {
             ".dockerignore".into()
         };
-        // Git reads such a file almost as Docker does.
+        // Git interprets a `.dockerignore` almost as Docker does.
         let untracked = git::untracked_unless(&self.root.join(&build.context), &ignore_file)
             .unwrap_or_default();
         let mut unsent = Vec::from_iter(
@@ -195,7 +198,7 @@ fn is_hidden(file: &Path) -> bool {
         .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
-/// What editors, test runs and file managers leave in a checkout.
+/// Whether a file is clutter from editors, test runs or file managers.
 fn is_litter(file: &Path) -> bool {
     const DIRECTORIES: [&str; 6] = [".venv", "coverage", "htmlcov", "log", "tmp", "venv"];
     const ENDINGS: [&str; 6] = [".DS_Store", ".log", ".pyc", ".sqlite3", ".swp", "~"];

@@ -1,4 +1,5 @@
-//! Compose's variables, as far as they decide the name of a project and the paths of its files. Pure.
+//! Interpolates Compose variables, as far as needed to find the project name and the paths of its
+//! files.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -59,7 +60,8 @@ impl Scope {
         }
     }
 
-    /// The outer `None` stands for an unknown value, and the inner one for an unset variable.
+    /// Looks up a variable. The outer `None` means an unknown value, and the inner one an unset
+    /// variable.
     fn value(&self, name: &str, depth: usize) -> Option<Option<String>> {
         if depth > DEPTH_MAX {
             return None;
@@ -74,7 +76,7 @@ impl Scope {
         else {
             return Some(None);
         };
-        // A definition such as `STAGE=${STAGE:-prod}` does not see itself.
+        // A definition such as `STAGE=${STAGE:-prod}` must not refer to itself.
         let value = value_in(lines.remove(definition), name)?;
         let rest = Self {
             forwarded: self.forwarded.clone(),
@@ -106,7 +108,7 @@ fn split_at_closing_brace(text: &str) -> Option<(&str, &str)> {
     })
 }
 
-/// Whether a text is the name of a variable.
+/// Whether `text` is a valid variable name.
 pub(super) fn is_name(text: &str) -> bool {
     !text.is_empty() && split_name(text).1.is_empty()
 }

@@ -5,10 +5,10 @@ pub(super) use yaml_serde::Value;
 
 pub(super) const FILE_BYTES_MAX: u64 = 16 << 20;
 
-/// One pass resolves only one level of merge keys that refer to other merge keys.
+/// Number of passes over merge keys. Each pass resolves only one level of nesting.
 const MERGE_DEPTH_MAX: usize = 8;
 
-/// Parts of the parser's messages, each with the usual mistake behind it.
+/// Substrings of the YAML parser's errors, each with an explanation of the usual cause.
 const MISTAKES: [(&str, &str); 9] = [
     (
         "while parsing a flow sequence",
@@ -94,7 +94,7 @@ fn last_line_number(message: &str) -> Option<usize> {
     rest.split(' ').next()?.parse().ok()
 }
 
-/// A text, or a number that is meant as a name.
+/// Returns a string or an integer as a string, since a name may be a number.
 pub(super) fn word(value: &Value) -> Option<String> {
     value
         .as_str()
@@ -102,7 +102,7 @@ pub(super) fn word(value: &Value) -> Option<String> {
         .or_else(|| Some(value.as_u64()?.to_string()))
 }
 
-/// The items of a list. A single value is a list too.
+/// Returns the items of a list. A single value counts as a list of one.
 pub(super) fn items(value: &Value) -> &[Value] {
     match value.as_sequence() {
         Some(items) => items,
@@ -137,7 +137,7 @@ pub(super) fn relative(directory: &str, path: &str) -> String {
     resolved.join("/")
 }
 
-/// Like [`relative`]; `None` if the path leads outside the project.
+/// Like [`relative`], but returns `None` if the path leads outside the project.
 pub(super) fn inside(directory: &str, path: &str) -> Option<String> {
     let resolved = relative(directory, path);
     let is_outside =

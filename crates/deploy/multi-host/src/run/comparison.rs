@@ -32,7 +32,8 @@ pub(crate) struct Comparison<'a> {
 }
 
 impl Comparison<'_> {
-    /// Adds the problems to the hosts. Returns those that `--force` overrides.
+    /// Adds the problems found to `hosts`, and returns separately those that `--force` can
+    /// override.
     pub(super) fn run(&self, hosts: &mut Hosts) -> Vec<FailedCheck> {
         let mut failed = Vec::new();
         for (index, host) in hosts.facts.iter().enumerate() {
@@ -42,7 +43,8 @@ impl Comparison<'_> {
                 let is_lacking =
                     !input.is_in_use && !input.is_sent && input.host_files == HostFiles::None;
                 let problem = match origin(&hosts.facts, index, input).filter(|_| is_lacking) {
-                    // The host is refused, or gets a copy of these files.
+                    // Another host has these files, so this one either fails the checks or gets a
+                    // copy.
                     Some((from, old)) => local.and_then(|local| {
                         self.difference(&mut hosts.sessions[from], &hosts.facts, old, &local)
                     }),
@@ -67,7 +69,8 @@ impl Comparison<'_> {
         failed
     }
 
-    /// Compose reads these on the host, so no report has them.
+    /// Compares the env files outside the project. Compose reads them on the host, so they are in
+    /// no report.
     fn outside_env_files(&self, session: &mut Session) -> Vec<Problem> {
         let binds = self.checkout.references.binds.iter();
         let outside = binds.filter(|bind| bind.target.is_empty() && bind.source.starts_with(".."));
@@ -87,7 +90,7 @@ impl Comparison<'_> {
         warnings.collect()
     }
 
-    /// Whether an empty directory cannot take the place of what the user's machine has.
+    /// Whether the local source is a file or has files, so that an empty directory would not do.
     fn is_required(&self, input: &Input, local: Option<&LocalSource>) -> bool {
         local.is_some_and(|LocalSource { title, path }| {
             let has_files = path
@@ -99,7 +102,7 @@ impl Comparison<'_> {
         })
     }
 
-    /// Names a mount for which a container would get an empty directory.
+    /// Reports a mount for which a container would get an empty directory.
     pub(crate) fn absence(
         &self,
         hosts: &[Host],
@@ -163,7 +166,8 @@ impl Comparison<'_> {
         is_empty.then(|| if may_work { problem.demoted() } else { problem })
     }
 
-    /// Names the unsent files of a mount that the host lacks, or has with another content.
+    /// Reports a mount's local files that are not uploaded, and are missing or different on the
+    /// host.
     fn difference(
         &self,
         session: &mut Session,
@@ -238,7 +242,8 @@ fn difference_warning(files: &[String], fix: &str) -> Option<Problem> {
     (!files.is_empty()).then(|| Problem::warning(PART, what).fix(fix))
 }
 
-/// The titles of those `files` of a source that differ at its `remote` path.
+/// Returns the display names of those `files` that differ between `local` and the host's `remote`
+/// path.
 fn differing(
     session: &mut Session,
     local: &LocalSource,
@@ -264,7 +269,7 @@ fn differing(
         .collect()
 }
 
-/// An empty `file` stands for the path itself, which then must not end with a slash.
+/// Joins a path and a file name. An empty `file` gives the path itself, without a trailing slash.
 fn join(path: &Path, file: &str) -> PathBuf {
     path.join(file).components().collect()
 }

@@ -18,7 +18,7 @@ use crate::{
     project::Checkout,
 };
 
-/// Requests that run at the same time, and their descriptions. Hosts are known by their positions.
+/// Requests that run in parallel, and their descriptions. Hosts are identified by index.
 #[derive(Debug, Default)]
 pub struct TeardownStep {
     requests: Vec<(usize, Request)>,
@@ -71,7 +71,8 @@ pub fn plan(
     Ok(steps(&hosts.facts))
 }
 
-/// A host with version 0.7.0 plans its deletions without the checkout's Compose file.
+/// Rejects planned deletions of external volumes. A host with version 0.7.0 plans them without the
+/// checkout's Compose file.
 fn forbidden_deletions(host: &Host, checkout: &Checkout) -> Vec<Problem> {
     let references = &checkout.references;
     let refusal = |name: &String| {

@@ -24,7 +24,7 @@ const PART: &str = "files";
 
 /// Maximum number of deleted files that are listed.
 const DELETIONS_MAX: usize = 50;
-/// An upload with fewer bytes and files than these is over too soon for a line.
+/// Uploads below both this size and `SHOWN_FILES_MIN` are too quick to need a progress line.
 const SHOWN_BYTES_MIN: u64 = 1_000_000;
 const SHOWN_FILES_MIN: usize = 1000;
 
@@ -49,7 +49,7 @@ pub(super) fn send_to_all(hosts: &mut Hosts, checkout: &Checkout, manifest: &Man
     hosts.drop_failed(outcomes);
 }
 
-/// Returns the paths whose content the host lacked.
+/// Uploads the files whose content the host lacks, and returns their paths.
 fn send(
     session: &mut Session,
     checkout: &Checkout,
@@ -59,7 +59,7 @@ fn send(
     let lacking: Vec<String> = session.ask(&Request::Offer(manifest.clone()))?;
     let (began, mut total) = (Instant::now(), 0);
     for path in &lacking {
-        // A host gets no other file of this machine.
+        // Never send a file that is not in the manifest, whatever the host asks for.
         manifest.entry(path).ok_or_else(|| {
             Problem::failed(
                 &session.destination,
@@ -97,7 +97,8 @@ fn send(
     Ok(lacking)
 }
 
-/// The findings of the rule on files that this checkout does not settle.
+/// Returns the host's file conflicts that neither this checkout's Git history nor the flags
+/// resolve.
 pub(super) fn conflicts(host: &Host, checkout: &Checkout, options: &UpOptions) -> Vec<Problem> {
     let mut errors = Vec::new();
     for conflict in &host.report.conflicts {
@@ -152,7 +153,7 @@ pub(super) fn incomplete_submodules(
     }))
 }
 
-/// Prints the changes that no commit shows.
+/// Prints the changes that are not visible in any commit.
 pub(super) fn announce(hosts: &Hosts, checkout: &Checkout, manifest: &Manifest) {
     for host in &hosts.facts {
         let print = |title: &str, names: &[String], limit| {

@@ -1,4 +1,4 @@
-//! The sessions on all hosts, with their answers and the problems so far.
+//! The sessions on all hosts, with their responses and the problems found so far.
 
 use std::time::Instant;
 
@@ -16,7 +16,7 @@ use crate::{
 
 pub const UNCHANGED: &str = "nothing was changed";
 
-/// The output of a run, which the client prints.
+/// Callbacks through which the client prints a run's output.
 #[derive(Debug, Clone, Copy)]
 pub struct Reporter {
     pub line: Printer,
@@ -35,14 +35,15 @@ impl Reporter {
     }
 }
 
-/// A host that fails a question to all is dropped, so that the others can still report their errors.
+/// All hosts of a run. A host that fails a request sent to all is dropped, so that the others can
+/// still report their errors.
 #[derive(Debug)]
 pub struct Hosts {
     pub facts: Vec<Host>,
-    /// In the same order.
+    /// The hosts' sessions, in the same order as `facts`.
     pub(super) sessions: Vec<Session>,
     pub problems: Vec<Problem>,
-    /// The check after a join does not repeat these warnings.
+    /// The problems already printed, so that the check after a join does not repeat its warnings.
     printed: Vec<Problem>,
     pub(super) reporter: Reporter,
     pub interruption: Interruption,
@@ -56,7 +57,7 @@ pub fn opening(checkout: &Checkout) -> Opening {
     }
 }
 
-/// Returns the destination that a word names, with or without its user.
+/// Returns the SSH destination that `word` names, with or without the user part.
 pub fn named<'a>(checkout: &'a Checkout, word: &str) -> Result<&'a str, Error> {
     let all = destinations(&checkout.settings.hosts);
     let found = all
@@ -117,7 +118,7 @@ impl Hosts {
         Ok(hosts)
     }
 
-    /// The hosts work at the same time.
+    /// Sends a request to all hosts in parallel, and passes each response to `keep`.
     pub fn ask_all<T: DeserializeOwned>(
         &mut self,
         request: &dyn Fn(&Host) -> Request,
@@ -167,11 +168,12 @@ impl Hosts {
         self.drop_failed(outcomes);
     }
 
-    /// Acquires the project's lock on each host. All runs go by the order of the names, so none waits for another in a circle.
+    /// Acquires the project's lock on each host. All runs lock in the order of host names, which
+    /// prevents deadlocks.
     pub(super) fn lock(&mut self) -> Result<(), Error> {
         let name_conflicts = membership::name_conflicts(&self.facts);
         if !name_conflicts.is_empty() {
-            // One machine would wait for itself.
+            // A machine that is listed twice would wait for its own lock.
             self.problems.extend(name_conflicts);
             return self.conclude(UNCHANGED);
         }
@@ -204,7 +206,7 @@ impl Hosts {
         });
     }
 
-    /// Afterwards no host prints anything.
+    /// Closes all sessions. No host prints anything afterwards.
     pub fn close(&mut self) {
         self.sessions.iter().for_each(Session::close);
         self.sessions.clear();
@@ -237,7 +239,7 @@ impl Drop for Hosts {
     }
 }
 
-/// Lets the error of a request name its host.
+/// Prefixes a request's error with the name of its host.
 pub(super) fn with_host(mut error: Error) -> Error {
     error.problem.what = format!("{}: {}", error.problem.part, error.problem.what);
     error

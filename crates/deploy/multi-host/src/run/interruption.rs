@@ -1,4 +1,5 @@
-//! Ctrl-C during the steps of `sidecar up`. It arrives in another thread, while the run waits for a host.
+//! Handles Ctrl-C during the steps of `sidecar up`. The signal arrives in another thread while the
+//! run waits for a host.
 
 use std::sync::{Arc, Mutex};
 
@@ -16,7 +17,7 @@ pub struct Interruption(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     inputs: Vec<Arc<dyn Input>>,
-    /// What an interruption would undo now.
+    /// Describes what an interruption would undo at this moment.
     effect: Option<String>,
     is_requested: bool,
 }
@@ -36,7 +37,8 @@ impl Interruption {
         effect.unwrap_or_else(|| "stopping, with nothing to roll back".to_owned())
     }
 
-    /// Ends the input of all hosts. They still print their rollback, and answer the last request.
+    /// Closes the input of all hosts. They still print their rollback, and respond to the last
+    /// request.
     pub fn request(&self) {
         let mut state = lock(&self.0);
         state.is_requested = true;

@@ -1,4 +1,4 @@
-//! `sidecar logs`. The hosts print the lines by themselves.
+//! `sidecar logs`. The hosts print the lines themselves.
 
 use super::hosts::Hosts;
 use crate::{
@@ -6,7 +6,8 @@ use crate::{
     plan::Host,
 };
 
-/// Number of answers in a row after which nothing more is expected. They span the gap of a `docker restart`.
+/// Number of consecutive idle responses after which following stops. They span the gap of a
+/// `docker restart`.
 const IDLE_ANSWERS: usize = 4;
 
 pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
@@ -16,7 +17,8 @@ pub fn show(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     );
 }
 
-/// Returns once no host runs one of the services or deploys the project. A service may move, so all hosts stay until then.
+/// Follows the logs until no host runs one of the services or deploys the project. A service may
+/// move, so all hosts stay connected until then.
 pub fn follow(hosts: &mut Hosts, project: &str, selection: &LogSelection) {
     let is_recent = |host: &Host| host.description.revision >= Revision::V0_8;
     hosts.request_some(&|host| !is_recent(host), &|host| {

@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 use super::hosts::Reporter;
 use crate::plan::moves::size;
 
-/// Time between two lines in a pipe.
+/// Interval between progress lines when the output is not a terminal.
 const PIPE_INTERVAL: Duration = Duration::from_secs(5);
 const TERMINAL_INTERVAL: Duration = Duration::from_millis(250);
 
@@ -36,7 +36,8 @@ impl<'a> Meter<'a> {
         (self.reporter.line)(&self.host, &format!("… {}: {text}", self.subject));
     }
 
-    /// `verb` is a past participle.
+    /// Counts `bytes`, and prints the progress if it is due. `verb` is a past participle, such as
+    /// "copied".
     pub(super) fn add(&mut self, bytes: usize, verb: &str) {
         self.done += bytes as u64;
         let interval = if self.reporter.is_live {

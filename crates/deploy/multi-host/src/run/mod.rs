@@ -1,10 +1,13 @@
-//! The laptop's side of a command: the requests to all `hosts`, in the order that [`plan`](crate::plan) decides.
+//! The laptop's side of a command: the requests to all `hosts`, in the order that
+//! [`plan`](crate::plan) decides.
 //!
-//! `up` has the phases of a deploy. Before any change, `preflight` gathers the facts: `files` sends the checkout, and `comparison`
-//! names what that leaves out. `moves` copies data and rolls a move back, and `down` removes a project.
-//! A `meter` shows the progress of an upload or a copy.
+//! `up` has the phases of a deploy. Before any change, `preflight` collects the facts: `files`
+//! uploads the checkout, and `comparison` reports what that leaves out. `moves` copies data and
+//! rolls a move back, and `down` removes a project. A `meter` shows the progress of an upload or a
+//! copy.
 //!
-//! `verify` compares the hosts with what they should run. An `interruption` closes their input, which they take for Ctrl-C.
+//! `verify` compares the hosts with their desired state. An `interruption` closes their input,
+//! which they treat as Ctrl-C.
 
 pub(crate) mod comparison;
 pub mod down;

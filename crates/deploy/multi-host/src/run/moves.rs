@@ -1,4 +1,4 @@
-//! The requests of a move: the questions about storage, the copy, and the rollback.
+//! The requests of a move: storage queries, the copy, and the rollback.
 
 use std::time::Instant;
 
@@ -72,7 +72,8 @@ pub(super) fn run(hosts: &mut Hosts, planned: &Move) -> Result<(), Error> {
         );
         Ok(())
     };
-    // Either may be in the middle of a stream. At its end, the old host starts the service again.
+    // On failure, close both sessions, since either may be in the middle of a stream. The old host
+    // then restarts the service.
     steps().inspect_err(|_| [from, to].iter().for_each(|session| session.close()))
 }
 
@@ -134,7 +135,7 @@ fn copy(
     Ok(())
 }
 
-/// Rolls back the unconfirmed moves, and returns a sentence on each.
+/// Rolls back the unconfirmed moves, and returns a sentence about each.
 pub(super) fn roll_back(
     hosts: &mut Hosts,
     run: &FailedRun<'_>,
@@ -190,7 +191,8 @@ pub(super) fn roll_back(
     sentences
 }
 
-/// Returns the services that need a new container on the old host. The error completes a sentence about the move.
+/// Rolls back one move, and returns the services that need a new container on the old host. The
+/// error completes a sentence about the move.
 fn revert(hosts: &mut Hosts, planned: &Move) -> Result<Vec<String>, String> {
     if !planned.is_reversible {
         return Err("was not rolled back".to_owned());

@@ -1,4 +1,5 @@
-//! All that can be known before the first change. It fills only a scratch directory on each host.
+//! The preflight checks, which run before the first change. They write only to a scratch directory
+//! on each host.
 
 use compose::{
     files::{Manifest, git},
@@ -26,22 +27,22 @@ use crate::{
 
 pub(super) struct Checked {
     pub(super) joining: Joining,
-    /// Of the sent files.
+    /// The checksum of the uploaded files.
     pub(super) checksum: String,
     pub(super) transfers: Transfers,
     pub(super) versions: Versions,
-    /// The files that builds will lack.
+    /// Warnings about files that builds will lack.
     pub(super) build_warnings: Vec<Problem>,
 }
 
-/// What goes from one host to another.
+/// The copies and moves between hosts.
 pub(super) struct Transfers {
     pub(super) copies: Vec<InputCopy>,
     pub(super) moves: Vec<Move>,
 }
 
 impl Transfers {
-    /// The copies come first, since they interrupt nothing.
+    /// Orders the run's steps. The copies come first, since they cause no downtime.
     pub(super) fn schedule(self, hosts: &[Host], options: &UpOptions) -> Vec<RunStep> {
         let copies = self.copies.into_iter().map(RunStep::Copy);
         copies
@@ -50,7 +51,7 @@ impl Transfers {
     }
 }
 
-/// Prints all errors at once. If it succeeds, no host was dropped.
+/// Runs all preflight checks, and prints all errors at once. On success, no host was dropped.
 pub(super) fn all(
     hosts: &mut Hosts,
     checkout: &Checkout,
@@ -103,7 +104,8 @@ pub(super) fn all(
         problems.extend(unlisted.clone());
     }
     if options.deploy.force && options.deploy.move_data && unlisted.is_some() {
-        // Such a host cannot be checked again after its join, and would apply `--force` to data that it learns of then.
+        // A 0.6.0 host cannot be checked again after it joins, and would apply `--force` to data
+        // that it only learns of then.
         for host in joining.joiners.iter().filter_map(|host| facts.get(*host)) {
             problems.extend(host.require_v0_7("joining with both --force and --move-data"));
         }
@@ -121,7 +123,8 @@ pub(super) fn all(
     };
     let failed_checks = comparison.run(hosts);
     if !wrong_names.is_empty() {
-        // The checks of data would blame a placement that the user did not mean.
+        // Stop here, or the data checks would complain about a placement that the user did not
+        // intend.
         hosts.conclude(UNCHANGED)?;
     }
     let transfers = check_data(hosts, project, options, failed_checks, UNCHANGED)?;
@@ -174,7 +177,7 @@ pub(super) fn after_join(
     )
 }
 
-/// Has the hosts with at least this revision check their part of the deploy.
+/// Asks the hosts with at least this protocol revision to check their part of the deploy.
 fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     let request = |host: &Host| {
         Request::Check(options.request(Stage {
@@ -189,7 +192,8 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
         for check in &mut host.report.failed_checks {
             check.problem.part.clone_from(&host.destination);
             if check.id.code == Code::Separation {
-                // Both hosts report it, and only equal texts are printed once.
+                // Make the paths relative: both hosts report this check, and only identical texts
+                // are deduplicated.
                 check.problem.what = check
                     .problem
                     .what
@@ -205,7 +209,7 @@ fn request_reports(hosts: &mut Hosts, options: &UpOptions, revision: Revision) {
     });
 }
 
-/// Plans the moves, and prints all problems. An error begins with `state`.
+/// Plans the moves, and prints all problems. `state` is the start of the error message on failure.
 fn check_data(
     hosts: &mut Hosts,
     project: &str,

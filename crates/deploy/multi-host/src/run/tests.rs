@@ -92,7 +92,7 @@ impl Scenario {
     }
 }
 
-/// The fake itself asserts at each request that the database runs once, and on its data.
+/// The fake also asserts at each request that the database runs only once, and on its data.
 #[test]
 fn failure_or_disconnect_at_any_request_is_reported_and_repaired() {
     let scenarios = [

@@ -28,7 +28,7 @@ use crate::{
     project::Checkout,
 };
 
-/// The changes of a run.
+/// The planned changes of one `sidecar up`.
 #[derive(Debug)]
 pub struct RunPlan {
     pub revision: ProjectRevision,
@@ -37,7 +37,7 @@ pub struct RunPlan {
     pub versions: Versions,
 }
 
-/// Runs the preflight checks, and has the images built. It changes no container.
+/// Runs the preflight checks and builds the images, without changing any container.
 pub fn prepare(
     hosts: &mut Hosts,
     checkout: &Checkout,
@@ -51,7 +51,7 @@ pub fn prepare(
         build_warnings,
     } = preflight::all(hosts, checkout, options)?;
     hosts.ask_all(&|_| Request::Prepare, &mut |host, work| host.work = work);
-    // The output of the build has pushed the warning off the screen.
+    // Repeat the warning, which the build output has scrolled off the screen.
     if let Some(warning) = build_warnings.first() {
         for error in hosts
             .problems
@@ -87,7 +87,7 @@ pub fn prepare(
     })
 }
 
-/// Says each routine fact once, for all hosts to which it applies.
+/// Prints each informational note once, for all hosts to which it applies.
 fn show_notes(hosts: &Hosts) {
     let show = |text: &str, applies: &dyn Fn(&Work) -> bool| {
         let concerned = hosts.facts.iter().filter(|host| applies(&host.work));
@@ -128,7 +128,7 @@ pub fn join(
                 .map_err(with_host)?;
         }
     }
-    // A host answers once its restarted agent is ready.
+    // Each host responds only once its restarted agent is ready.
     hosts.describe();
     hosts.conclude("no container was changed")?;
     if joining.joiners.is_empty() {
@@ -158,7 +158,7 @@ pub fn run(
         finish(hosts, options)?;
     }
     if !failing.is_empty() {
-        // The others get their whole timeout, so that the summary can speak for them.
+        // Give the other services their full timeout, so that the summary can report on them.
         verify::require(hosts, Scope::Placed, options)?;
     }
     let outcome = deferred.map_or_else(|| verify::require(hosts, Scope::All, options), Err);
@@ -174,7 +174,8 @@ pub fn run(
     Ok(())
 }
 
-/// Returns the last failure of a service that was already failing, which stops no other step.
+/// Runs the steps. Returns the last failure of an already failing service, which does not stop
+/// other steps.
 fn run_steps(
     hosts: &mut Hosts,
     steps: &[RunStep],
@@ -209,7 +210,7 @@ fn run_steps(
     Ok(deferred)
 }
 
-/// The deploy has succeeded, so a failure here is only a warning.
+/// Records the deploy on the hosts. It has already succeeded, so a failure here is only a warning.
 fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
     let request = || Request::RecordSuccess {
         deploy: versions.this_deploy.clone(),
@@ -228,7 +229,7 @@ fn record_success(hosts: &mut Hosts, versions: &Versions, options: &UpOptions) {
     }
 }
 
-/// What has to work before a step that may give up old containers.
+/// Returns the services to verify before a step that may retire old containers.
 fn scope_before(step: &RunStep) -> Option<Scope<'static>> {
     match step {
         RunStep::Copy(_) => None,
@@ -268,7 +269,8 @@ fn finish(hosts: &mut Hosts, options: &UpOptions) -> Result<(), Error> {
     together(hosts, &last)
 }
 
-/// Waits for all hosts. The first failure is returned, and the others are shown.
+/// Sends the requests in parallel, and waits for all hosts. Returns the first failure, and prints
+/// the others.
 pub(super) fn together(hosts: &mut Hosts, requests: &[(usize, Request)]) -> Result<(), Error> {
     for (host, request) in requests {
         hosts.sessions[*host].request(request);

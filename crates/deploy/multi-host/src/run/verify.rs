@@ -1,4 +1,4 @@
-//! The comparison of all hosts with what they should run: between the steps, at the end, and after a failure.
+//! Compares all hosts with their desired state: between steps, at the end, and after a failure.
 //!
 //! Hosts with version 0.6.0 are left out.
 
@@ -17,7 +17,7 @@ use crate::{
     plan::{Host, UpOptions},
 };
 
-/// Has each host record what it should run.
+/// Has each host record its desired state.
 pub(super) fn begin(hosts: &mut Hosts, revision: &ProjectRevision) -> Result<(), Error> {
     let request = Request::Begin {
         revision: revision.clone(),
@@ -66,7 +66,7 @@ pub(super) fn require(
 
 /// Asks the hosts what runs after a failure. Adds the other failed services to the error, and shows their logs.
 pub fn explain(hosts: &mut Hosts, error: &mut Error) {
-    // The summary has the hosts that still answer.
+    // Ignore errors: the summary covers the hosts that still respond.
     let _ = compare(hosts);
     for container in add_other_failures(error, &statuses(&hosts.facts)) {
         show_log(hosts, &container);
@@ -117,7 +117,8 @@ fn compare(hosts: &mut Hosts) -> Result<(), Error> {
     })
 }
 
-/// Unlike [`Hosts::ask_all`], it keeps a host that fails: the steps refer to hosts by position.
+/// Sends a request to all hosts that support it. Unlike [`Hosts::ask_all`], it keeps a host that
+/// fails, since the steps refer to hosts by index.
 fn ask<T: DeserializeOwned>(
     hosts: &mut Hosts,
     request: &Request,

@@ -1,4 +1,5 @@
-//! The services of a failed move on their new host. A rollback must not lose a write that they have acknowledged.
+//! Aborts a failed move on the new host. The rollback must not lose a write that the services have
+//! acknowledged there.
 
 use compose::project::LocalContainer;
 use problem::Error;
@@ -55,7 +56,8 @@ pub(super) async fn abort(
     Ok(true)
 }
 
-/// Health alone does not tell: while no instance passes its `healthcheck`, calls go to those that accept connections.
+/// Whether a container may have served clients. Health alone does not tell: while no instance
+/// passes its `healthcheck`, calls go to those that accept connections.
 async fn may_have_served(
     agent: &impl Member,
     service: &str,

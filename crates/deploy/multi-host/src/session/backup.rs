@@ -1,4 +1,5 @@
-//! Moves an old copy of data out of the way. The user and sidecar run the same command for that.
+//! Moves an old copy of data to a backup directory. sidecar runs the same shell command that it
+//! shows to the user.
 
 use std::{
     env, io,
@@ -28,7 +29,7 @@ impl<'a> Backup<'a> {
         };
         let name = format!("{}.backup-{last_write}", base.display());
         let mut path = PathBuf::from(&name);
-        // Copies keep the times of their files, so several may have the same last write.
+        // Copies preserve file times, so several backups may have the same last write time.
         let mut number = 1;
         while path.symlink_metadata().is_ok() {
             number += 1;
@@ -49,7 +50,7 @@ impl<'a> Backup<'a> {
         })
     }
 
-    /// Returns the shell command for the user who has logged in.
+    /// Returns the shell command to show to the login user.
     pub(super) fn command(&self) -> String {
         self.script(if env::var_os("SUDO_USER").is_some() {
             "sudo "

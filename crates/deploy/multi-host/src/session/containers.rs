@@ -1,4 +1,5 @@
-//! The containers of services that move to another host, or are taken down.
+//! Stops, starts and inspects the containers of services that move to another host or are taken
+//! down.
 
 use std::collections::BTreeMap;
 
@@ -59,7 +60,8 @@ pub(super) async fn start(
     outcome
 }
 
-/// Whether the agent's health check of this container proves anything. A worker counts as healthy from its start.
+/// Whether the agent's health check of this container proves anything. A worker counts as healthy
+/// as soon as it starts.
 pub(super) fn has_real_check(container: &LocalContainer) -> bool {
     container.health != docker::HealthState::Unchecked
         || container
@@ -74,7 +76,7 @@ pub(super) fn has_real_check(container: &LocalContainer) -> bool {
 pub(super) fn serves_directly(container: &LocalContainer) -> bool {
     let is_reachable =
         !container.published.is_empty() || container.is_direct || container.has_host_network;
-    // Root, as which a move runs, sees the sockets of every container that still runs.
+    // A move runs as root, which sees the sockets of every running container.
     let listens = engine::listeners(container)
         .is_some_and(|sockets| sockets.iter().any(|socket| !socket.ip().is_loopback()));
     container.is_up() && is_reachable && listens

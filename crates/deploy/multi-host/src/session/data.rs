@@ -97,11 +97,12 @@ pub(super) async fn receive(
     mount: DataMount,
     inbox: &Inbox,
 ) -> Result<Received, Error> {
-    // First, since the project's files may include a link that changes where the mount leads.
+    // Install first, since the project's files may include a symlink that changes where the mount
+    // points.
     deployment.install()?;
     let docker = &machine.docker;
     let mut path = path_of(docker, &mount).await?;
-    // Builds and other releases have taken time since the check.
+    // Measure again, since builds and other stages have run since the preflight check.
     let mut existing = measure(deployment, &mount, &path)?;
     if existing.backup.is_some()
         && let Some(last_write) = existing.last_write
@@ -146,7 +147,8 @@ pub(super) async fn receive(
     })
 }
 
-/// Records that a later move may replace the files, as long as they stay as they are now. Returns their fingerprint.
+/// Records that a later move may replace these files, provided that they are unchanged. Returns
+/// their fingerprint.
 fn record_unused_copy(
     deployment: &mut Deployment,
     mount: &DataMount,
@@ -174,7 +176,8 @@ fn record_copy(deployment: &mut Deployment, mount: &DataMount, state: CopyState)
     directory.save()
 }
 
-/// A volume that does not exist gets a path on the disk that it would be on.
+/// Returns the host path of a mount. For a volume that does not exist yet, returns a path on the
+/// disk where it would be created.
 pub(super) async fn path_of(docker: &DockerClient, mount: &DataMount) -> io::Result<PathBuf> {
     let name = &mount.source;
     if !mount.is_volume() {

@@ -1,6 +1,8 @@
-//! The services of a move on their old host: stop, handover of the home, and rollback.
+//! Handles a move on the old host: stopping the services, handing over their home, and rolling
+//! back.
 //!
-//! The old host names the new home. So it knows by itself whether its containers have to start again, whenever the connection ends.
+//! The old host is the one that records the new home. So whenever the connection ends, it knows
+//! whether to restart its containers.
 
 use std::time::Duration;
 
@@ -28,7 +30,7 @@ struct Departure {
     qualified: String,
     /// The containers that were running.
     containers: Vec<LocalContainer>,
-    /// A service that only takes a file along has no home in the cluster.
+    /// False for a service that only moves a file, and so has no home in the cluster.
     is_stateful: bool,
     home: Home,
 }
@@ -95,7 +97,8 @@ impl Departures {
         Ok(())
     }
 
-    /// Takes the homes back, and waits until the old containers serve. Returns the services whose containers are gone.
+    /// Makes this host the home again, and waits until the old containers serve traffic. Returns
+    /// the services whose containers are gone.
     pub(super) async fn revert(
         &mut self,
         machine: &Machine<impl Member>,

@@ -1,4 +1,4 @@
-//! The files of a release on this host, and the runs of `deploy` with them.
+//! A release's files on this host, and the `deploy` child processes that use them.
 
 use std::{
     collections::BTreeSet,
@@ -37,7 +37,8 @@ use crate::{
     transport::{Frame, Inbox},
 };
 
-/// The input of the child process that checks or runs a stage. A stage that succeeds returns the answers.
+/// The input of the child process that checks or runs a stage. A successful stage returns the
+/// updated cache of Compose output.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct PartRequest {
     pub request: StageRequest,
@@ -47,14 +48,14 @@ pub struct PartRequest {
 }
 
 pub(super) struct Deployment {
-    /// The process of the check, which goes on with the build.
+    /// The child process of the preflight check, which continues with the build.
     check: Option<Child>,
     pub(super) upload: Upload,
     /// The release in the scratch directory.
     view: PathBuf,
-    /// The directory of the user who has logged in.
+    /// The login user's home directory.
     pub(super) home: PathBuf,
-    /// From the check.
+    /// The services that the preflight check reported.
     services: Vec<Service>,
     is_override_outdated: bool,
     pub(super) answers: Answers,
@@ -64,11 +65,12 @@ pub(super) struct Deployment {
     observation: Option<Observation>,
     /// Whether the check has found nothing to do on this host, and nothing has been done since.
     is_settled: bool,
-    /// From the build until the deploy begins.
+    /// The desired state, held from the build until the deploy begins.
     goal: Option<DeployGoal>,
-    /// Whether the agent has recorded that goal.
+    /// Whether the agent has recorded the desired state.
     pub(super) is_tracked: bool,
-    /// Whether the laptop has asked for the history, and so will report a success by itself.
+    /// Whether the laptop has asked for the history, which means that it will report success
+    /// itself.
     is_history_requested: bool,
     rollout_mark: Option<UnixDatagram>,
     secrets: Vec<String>,
@@ -217,7 +219,7 @@ impl Deployment {
         history::of_images(machine, &mut self.upload, variables).await
     }
 
-    /// Has the agent record the goal, once.
+    /// Has the agent record the desired state, unless it already has.
     pub(super) async fn begin(
         &mut self,
         machine: &Machine<impl Member>,
@@ -241,7 +243,7 @@ impl Deployment {
         }
     }
 
-    /// A laptop with version 0.6.0 sends no request for that.
+    /// Begins the deploy for a laptop with version 0.6.0, which sends no `Begin` request.
     async fn begin_unasked(&mut self, machine: &Machine<impl Member>, request: &StageRequest) {
         let revision = ProjectRevision {
             commit: request.commit.clone(),
@@ -260,14 +262,16 @@ impl Deployment {
         found.ok_or_else(|| Error::msg(format!("the project has no service {name}")))
     }
 
-    /// Relative paths begin at the project directory.
+    /// Returns the content ID that each path will have after the upload. Relative paths start at
+    /// the project directory.
     pub(super) fn identify(&self, paths: &[PathBuf]) -> Vec<Option<String>> {
         let root = &self.upload.directory.root;
         let next = |path: &PathBuf| self.view.join(path.strip_prefix(root).unwrap_or(path));
         paths.iter().map(|path| quick_id(&next(path))).collect()
     }
 
-    /// Lets a message name the files as the user knows them.
+    /// Removes the scratch directory's prefix from an error, so that it shows the paths that the
+    /// user knows.
     fn without_scratch(&self, mut error: Error) -> Error {
         let view = self.upload.scratch.path.join(VIEW);
         error.problem.cause = error.problem.cause.replace(&*view.to_string_lossy(), "");
@@ -277,9 +281,11 @@ impl Deployment {
         error
     }
 
-    /// Returns the directory as it is now. A host keeps its files until it has something to do.
+    /// Installs the uploaded files if necessary, and returns the project directory. A host keeps
+    /// its old files until it has something to deploy.
     pub(super) fn install(&mut self) -> io::Result<Directory> {
-        // Secrets are often readable for all, so that the user of a container can open them.
+        // Keep the parent directory private: secrets are often world-readable, so that a
+        // container's user can open them.
         let parent = self.upload.directory.root.parent();
         if let Some(projects) = parent.filter(|parent| parent.ends_with(PROJECTS)) {
             make_private_directory(projects)?;
@@ -361,7 +367,8 @@ impl Deployment {
 }
 
 impl Drop for Deployment {
-    /// The end of its input ends the check, which has files in the scratch directory until then.
+    /// Closes the check process's stdin and waits for it to exit, since it uses files in the
+    /// scratch directory.
     fn drop(&mut self) {
         if let Some(child) = &mut self.check {
             let _ = child.wait();
@@ -372,7 +379,7 @@ impl Drop for Deployment {
 fn start(directory: &Path, scratch: Option<&Path>) -> io::Result<Child> {
     let mut command = Command::new(env::current_exe()?);
     command.arg("deploy-part").args(scratch);
-    // Compose takes its paths from the variable, and many projects use it.
+    // Compose takes its paths from `PWD`, and many projects use that variable.
     command.current_dir(directory).env("PWD", directory);
     command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn()
 }

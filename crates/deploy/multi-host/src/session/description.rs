@@ -19,7 +19,7 @@ use problem::{Error, Exit, Problem};
 use super::machine::{Machine, Member};
 use crate::messages::{Container, Description, Opening, Revision};
 
-/// Below the user's home: the place of the projects that do not run anywhere else on the host.
+/// The directory in the user's home for projects that do not already run elsewhere on the host.
 pub(super) const PROJECTS: &str = "sidecar-projects";
 
 pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Description, Error> {
@@ -36,7 +36,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
             .collect(),
         ..Description::default()
     };
-    // Logs and commands are needed most when the agent is away.
+    // Ignore errors: `logs` and `exec` are needed most when the agent is down.
     let _ = mark_outdated_copies(&mut host.containers, &listed, agent).await;
     if !opening.writes_files {
         return Ok(host);
@@ -76,7 +76,7 @@ pub(super) async fn describe(machine: &Machine<impl Member>) -> Result<Descripti
     Ok(host)
 }
 
-/// `all` may have an ingress, which publishes its ports.
+/// Summarises a container for the laptop. `all` may include an ingress that publishes its ports.
 fn summary(container: &docker::Container, all: &[docker::Container]) -> Container {
     let label = |name| container.label(name).unwrap_or_default().to_owned();
     let qualified = format!("{}/{}", label(PROJECT), label(SERVICE));
@@ -114,7 +114,8 @@ fn binding(port: &docker::PublishedPort) -> Option<String> {
     Some(format!("{outer}->{}/{}", port.private(), port.kind()))
 }
 
-/// `present` is the directory of the first Compose file. It may be that of another machine, as with `DOCKER_HOST`.
+/// Returns the project's directory. `present` is the recorded directory of the first Compose file,
+/// which may be on another machine, as with `DOCKER_HOST`.
 fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error> {
     let Some(present) = present
         .map(Path::new)
@@ -145,8 +146,8 @@ fn directory(opening: &Opening, present: Option<&str>) -> Result<PathBuf, Error>
     Ok(root.to_owned())
 }
 
-/// After `docker compose down`, the engine has no record of a project's directory, so this looks in
-/// the usual places.
+/// Looks for the project's directory in the usual places, since Docker has no record of it after
+/// `docker compose down`.
 fn unused_directory(opening: &Opening) -> Option<String> {
     let parents = [&opening.home, "/srv", "/opt", "/var/www"].into_iter();
     let mut candidates = parents.map(|parent| Path::new(parent).join(&opening.project));
@@ -179,7 +180,7 @@ pub(super) async fn check_root(
     let parent = Parent {
         root,
         base: &opening.base,
-        // The host may have a clone, but no Git that reads it.
+        // The host may have a clone, but no Git that can read it.
         is_tracked: git::tracked_at(root, &opening.base)
             .map_or_else(|| root.join(".git").exists(), |files| !files.is_empty()),
         mounts: mounts.map(|mount| mount.source.into()).collect(),

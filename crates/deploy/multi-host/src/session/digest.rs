@@ -20,7 +20,8 @@ const FILES_MAX: usize = 200_000;
 /// Maximum total size of the files whose contents are compared.
 const READ_BYTES_MAX: u64 = 1 << 30;
 
-/// Leaves out the files of the checkout, which the deploy makes equal.
+/// Checksums the files at `path`, except those from the checkout, which the deploy makes equal
+/// anyway.
 pub(super) fn of(path: &Path, upload: &Upload) -> io::Result<Digest> {
     let root = resolved(path);
     let project = resolved(&upload.directory.root);

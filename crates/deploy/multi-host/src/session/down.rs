@@ -78,7 +78,7 @@ impl Down {
                 .warnings
                 .push(Problem::warning("down", what).because(error));
         }
-        // The prefix finds services that the file no longer has.
+        // The project prefix also matches services that are no longer in the Compose file.
         let is_own = |name: &String| {
             services.contains(name)
                 || name
@@ -115,7 +115,7 @@ impl Down {
     }
 
     pub(super) async fn finish(&self, machine: &Machine<impl Member>) -> Result<(), Error> {
-        // A skipped host has no part in the project either now.
+        // The project is withdrawn from skipped hosts too, so report that all hosts are covered.
         let succeeded = DeployEvent::Succeeded {
             covers_all_hosts: true,
         };
@@ -148,7 +148,8 @@ impl Down {
         };
         let remaining = list_volumes(docker, &[]).await?;
         let placement = placement.after_teardown(&remaining, is_empty_bind);
-        // The override file stays, since it keeps plain Compose away from a project with the name in the Compose file.
+        // Keep the override file: it sets the project name, so that plain Compose does not act on
+        // the project named in the Compose file.
         if let Some(Source { target, files, .. }) = &self.source
             && target.previous.is_some()
         {
@@ -156,7 +157,8 @@ impl Down {
         }
         let is_default =
             |directory: &String| Path::new(directory).starts_with(default_directory(opening));
-        // Without a placement, other hosts would take a kept volume for current data of plain Compose.
+        // Without a placement, other hosts would mistake a kept volume for current data of plain
+        // Compose.
         let has_volume = remaining
             .iter()
             .any(|volume| volume.label(PROJECT) == Some(&opening.project));
@@ -186,8 +188,8 @@ fn working_directory(opening: &Opening, host: &Description) -> PathBuf {
     }
 }
 
-/// Reads the volumes of the deployed files. Compose's `project` has the exact names, but omits the
-/// volumes that no service mounts, and is missing if as much as an env file is.
+/// Reads the volumes that the deployed files declare. Compose's `project` has the exact names, but
+/// omits volumes that no service mounts, and is `None` if even one env file is missing.
 fn deployed_volumes(
     opening: &Opening,
     host: &Description,

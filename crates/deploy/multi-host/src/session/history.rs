@@ -23,7 +23,8 @@ pub(super) async fn of_images(
         ..ImageHistory::default()
     };
     for (name, value) in values {
-        // Version 0.7.0 stored values without their commits. The agent knows that of its last deploy.
+        // Version 0.7.0 stored values without their commits, so use the commit of the agent's last
+        // deploy.
         if !history.commits.contains_key(name) && history.deploys.is_empty() {
             let statuses = machine
                 .agent
@@ -45,7 +46,8 @@ pub(super) async fn of_images(
     }
 }
 
-/// Also stores the variables of a run that had nothing to do on this host, so that all hosts agree.
+/// Records a successful deploy. Also stores the variables of a run that had nothing to do on this
+/// host, so that all hosts agree.
 pub(super) fn record_success(
     upload: &Upload,
     answers: &Answers,
@@ -57,7 +59,7 @@ pub(super) fn record_success(
         return Ok(());
     }
     if directory.record.history.commits.is_empty() {
-        // Without an installation, the commits that `of_images` has found are not saved yet.
+        // If no files were installed, the commits that `of_images` found have not been saved yet.
         directory
             .record
             .history

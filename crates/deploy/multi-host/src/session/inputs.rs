@@ -24,10 +24,10 @@ use crate::messages::{Access, DataMount, HostFiles, Input};
 
 /// Maximum number of entries of a mount that are read.
 const ENTRIES_MAX: usize = 10_000;
-/// Files beyond this number get no hash.
+/// Maximum number of files in a mount that is still hashed.
 const HASHED_MAX: usize = 100;
 
-/// The project directory before the deploy and after it.
+/// Inspects mounts, using the project directory both before and after the deploy.
 pub(super) struct Inspector<'a> {
     docker: &'a DockerClient,
     plan: &'a Plan<'a>,
@@ -251,7 +251,8 @@ impl<'a> Inspector<'a> {
         )
     }
 
-    /// A file that the service may have written counts only with the content that was sent.
+    /// Whether a file came from the checkout. One that the service may have written counts only if
+    /// it still has the uploaded content.
     fn is_from_checkout(&self, name: &str, may_be_written: bool) -> bool {
         let (old, new) = (&self.installed.record, &self.view.record.manifest);
         // The host keeps these for a checkout that lacks them, so a new host does not get them.

@@ -1,5 +1,5 @@
-//! `sidecar logs --follow` on a host. Compose would end with the first container that a deploy stops, so each container gets a
-//! `docker logs` of its own.
+//! `sidecar logs --follow` on a host. `docker compose logs` would exit as soon as a deploy stops a
+//! container, so each container gets its own `docker logs`.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -25,7 +25,7 @@ use tokio::time::timeout;
 
 use crate::{messages::LogSelection, transport::lines::next_line};
 
-/// Longest wait for an event before the laptop gets its answer.
+/// Maximum wait for a Docker event before responding to the laptop.
 const EVENT_TIMEOUT: Duration = Duration::from_millis(500);
 
 pub(super) struct Followers {
@@ -33,23 +33,24 @@ pub(super) struct Followers {
     selection: LogSelection,
     events: EventStream,
     containers: Vec<Container>,
-    /// By the ID of the container.
+    /// The state of each container's log, by container ID.
     logs: BTreeMap<String, Log>,
-    /// The containers that have started since their `docker logs` did. It ends with the run that it has found.
+    /// The containers that have started since their `docker logs` did, which exits with the run
+    /// that it attached to.
     restarted: BTreeSet<String>,
 }
 
 enum Log {
     Open(Follower),
-    /// With the time of its last line.
+    /// `docker logs` has exited. Holds the timestamp of the last line.
     Ended(Option<Timestamp>),
-    /// As with a log driver that keeps nothing.
+    /// `docker logs` failed, as with a log driver that keeps nothing.
     Failed,
 }
 
 struct Follower {
     docker: Child,
-    /// Returns the time of the last line.
+    /// The thread that prints the log. It returns the timestamp of the last line.
     printing: Option<JoinHandle<Option<Timestamp>>>,
 }
 
@@ -171,7 +172,7 @@ impl Followers {
             ),
             shows_times: self.selection.timestamps,
             printed_until,
-            // With `--tail 0`, a restart must not bring the earlier lines.
+            // With `--tail 0`, a restart must not replay the earlier lines.
             latest: printed_until.or_else(|| (!flags.is_empty()).then(Timestamp::now)),
         };
         Ok(Follower {
@@ -180,7 +181,7 @@ impl Followers {
         })
     }
 
-    /// Such as `web-1`.
+    /// The container's name without the project prefix, such as `web-1`.
     fn title<'a>(&self, container: &'a Container) -> &'a str {
         let name = container.display_name();
         name.strip_prefix(&format!("{}-", self.project))
@@ -203,12 +204,12 @@ impl Follower {
 
 impl Drop for Follower {
     fn drop(&mut self) {
-        // It may have ended.
+        // The process may have exited already.
         let _ = self.docker.kill().and_then(|()| self.docker.wait());
     }
 }
 
-/// Returns the time of the last line.
+/// Prints a container's log, and returns the timestamp of the last line.
 fn print(output: PipeReader, mut formatter: Formatter) -> Option<Timestamp> {
     let mut output = BufReader::new(output);
     while let Some(line) = next_line(&mut output) {
@@ -224,7 +225,7 @@ fn print(output: PipeReader, mut formatter: Formatter) -> Option<Timestamp> {
 impl Formatter {
     fn format(&mut self, line: &str) -> Option<String> {
         let (first, rest) = line.split_once(' ').unwrap_or((line, ""));
-        // An error of `docker`, or the rest of a very long line.
+        // A line without a timestamp is an error from `docker`, or the rest of a very long line.
         let Ok(time) = first.parse::<Timestamp>() else {
             return Some(format!("{}{line}\n", self.prefix));
         };
@@ -232,7 +233,7 @@ impl Formatter {
             return None;
         }
         self.latest = self.latest.max(Some(time));
-        // The engine repeats the time after every 16 KiB of a line.
+        // Docker repeats the timestamp after every 16 KiB of a line.
         let stamp = format!("{first} ");
         let shown = if self.shows_times { &stamp } else { "" };
         Some(format!(

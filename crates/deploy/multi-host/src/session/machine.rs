@@ -1,4 +1,4 @@
-//! The host of a session: its engine, its agent and the user's terminal.
+//! The host that a session runs on: its Docker daemon, its agent and the user's terminal.
 
 use std::time::Duration;
 
@@ -10,7 +10,7 @@ use problem::Error;
 
 use crate::messages::{Description, Opening};
 
-/// This host as a member of the cluster. Services have their names in the cluster.
+/// Requests to this host's agent. Services are identified by their cluster-wide names.
 #[allow(async_fn_in_trait, reason = "a session runs in one task")]
 pub trait Member: Cluster {
     async fn hostname(&self) -> Result<String, Error>;
@@ -21,21 +21,23 @@ pub trait Member: Cluster {
     async fn forget_home(&self, service: &str) -> Result<(), Error>;
     /// Whether an instance has passed a health check within the last day.
     async fn was_healthy(&self, service: &str, id: &str) -> Result<bool, Error>;
-    /// Whether a proxy has brought calls to a local instance.
+    /// Whether a proxy has routed calls to a local instance.
     async fn was_called(&self, service: &str, id: &str) -> Result<bool, Error>;
     /// Waits until all hosts route to an instance.
     async fn wait(&self, id: &str, timeout: Duration) -> Result<Waited, Error>;
-    /// Records what this host should run. Returns whether the agent has done so; a failure is only printed.
+    /// Records this host's desired state. Returns whether the agent did so; a failure is only
+    /// printed.
     async fn begin_deploy(&self, project: &str, goal: DeployGoal) -> bool;
-    /// Records a later event. The agent also copes without it.
+    /// Reports a later deploy event. The agent also works if it is lost.
     async fn note_deploy(&self, project: &str, event: DeployEvent);
-    /// For an agent with version 0.6.0, which records only the commit of a finished deploy.
+    /// Reports the commit of a finished deploy, which is all that an agent with version 0.6.0
+    /// records.
     async fn note_commit(&self, project: &str, commit: Option<&str>);
-    /// Compares this host's services with what it should run.
+    /// Compares this host's services with their desired state.
     async fn compare(&self, project: &str) -> Result<Vec<ServiceStatus>, Error>;
 }
 
-/// What every request works with.
+/// The options, Docker client, agent and console that all requests of a session share.
 pub(super) struct Machine<M> {
     pub(super) opening: Opening,
     pub(super) docker: DockerClient,

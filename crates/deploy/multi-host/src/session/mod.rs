@@ -1,4 +1,5 @@
-//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host. It answers [`messages`](crate::messages).
+//! `sidecar session`: the hidden command that `up`, `down`, `ps`, `logs` and `exec` run on a host.
+//! It responds to [`messages`](crate::messages).
 //!
 //! It works on one request at a time, and blocks meanwhile. The `deployment` runs the `preflight` checks and each stage in a child
 //! process. When the connection ends, that process rolls back its step, and a service that was stopped for a move starts again
@@ -56,7 +57,8 @@ use crate::{
     },
 };
 
-/// The fields end in this order, so the scratch directory is gone before the next run begins.
+/// The state of a session. Fields are dropped in this order, so the scratch directory is gone
+/// before the lock is released.
 #[derive(Default)]
 struct State {
     description: Description,
@@ -69,9 +71,9 @@ struct State {
     lock: Option<UnixDatagram>,
 }
 
-/// Answers requests until the connection ends. `opening` is the argument of the command.
+/// Handles requests until the connection closes. `opening` is the command's encoded argument.
 pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<Exit, Error> {
-    // Another session leaves a single file to root.
+    // Another session has delegated a single file operation to root.
     if let Ok(operation) = sys::json::decode(opening) {
         compose::files::perform(&operation, &mut io::stdin())?;
         return Ok(Exit::Ok);
@@ -100,7 +102,7 @@ pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<
         description,
         ..State::default()
     };
-    // The rest of a stream that has failed is no request, and ends the session.
+    // Any other frame is the rest of a failed stream, and ends the session.
     while let Some(frame @ Frame::Message(_)) = inbox.next() {
         let answer = match frame.message() {
             Ok(request) => state.answer(request, &machine, &inbox).await,
@@ -112,7 +114,8 @@ pub async fn run(opening: &str, agent: impl Member, console: Console) -> Result<
     Ok(Exit::Ok)
 }
 
-/// If the connection has ended, so has the input.
+/// Sends a response. Errors are ignored: if the connection is closed, the next read ends the
+/// session.
 fn reply(frame: &Frame) {
     let _ = frame.write(&mut io::stdout());
 }
@@ -153,7 +156,7 @@ impl State {
             Request::Begin { revision, hosts } => deployment?.begin(machine, revision, hosts).await,
             Request::Release(request) => deployment?.release(machine, request, inbox).await?,
             Request::Finish(request) => deployment?.finish(machine, &request, inbox).await?,
-            // The agent's record would be that of an earlier deploy.
+            // Without tracking, the agent's record would belong to an earlier deploy.
             Request::Compare
                 if deployment
                     .as_ref()
@@ -235,7 +238,7 @@ impl State {
         Ok(Frame::of(&()))
     }
 
-    /// Returns whether another run came first.
+    /// Waits for the project's lock, and returns whether another run held it.
     fn acquire_lock(&mut self, machine: &Machine<impl Member>, inbox: &Inbox) -> bool {
         let (name, mut has_waited) = (lock::name("up", &machine.opening.project), false);
         while !inbox.is_closed() {

@@ -1,4 +1,5 @@
-//! The facts outside the project's files from which a host's plan follows. While they stay the same, so does the plan.
+//! The state outside the project's files that a host's plan depends on. While it is unchanged, so
+//! is the plan.
 
 use std::collections::BTreeSet;
 
@@ -12,12 +13,12 @@ pub(super) struct Observation {
     /// The IDs of the project's containers, each with whether it is stopped.
     containers: BTreeSet<(String, bool)>,
     instances: BTreeSet<String>,
-    /// Each service with its home.
+    /// The recorded homes, as (service, host).
     homes: BTreeSet<(String, String)>,
 }
 
 impl Observation {
-    /// Returns `None` if the engine or the agent does not answer.
+    /// Captures the current state. Returns `None` if Docker or the agent does not respond.
     pub(super) async fn take(machine: &Machine<impl Member>) -> Option<Self> {
         let label = project_label(&machine.opening.project);
         let containers = machine.docker.list_labelled(&label).await.ok()?;
@@ -38,7 +39,8 @@ impl Observation {
     }
 }
 
-/// What a stand-in depends on, which a mere replacement of the instance does not change.
+/// Summarises the properties of an instance that a stand-in depends on. Merely replacing the
+/// instance does not change them.
 fn describe(instance: &Instance) -> Option<String> {
     let Instance {
         name,

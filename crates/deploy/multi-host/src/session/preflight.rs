@@ -25,7 +25,7 @@ use crate::{
     transport::Frame,
 };
 
-/// The second answer. Only the work leaves the host.
+/// The child's second response, after the build. Only `work` is sent on to the laptop.
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct Prepared {
     pub(super) work: Work,
@@ -39,7 +39,8 @@ pub(super) struct Prepared {
     pub(super) is_settled: bool,
 }
 
-/// Answers with a report. If the session goes on, it provides the images, and answers with the work.
+/// Runs the checks, and responds with a report. If the session continues, builds and pulls the
+/// images, and responds with the remaining work.
 pub async fn run(
     scratch: &Path,
     invocation: &Invocation,
@@ -76,7 +77,7 @@ pub async fn run(
     }
     let mut report = report::of_plan(&plan);
     report.inputs = inspector.inputs().await;
-    // A stage would record these.
+    // Overridden checks and changed file names need a stage to record them.
     let has_overrides = !review.failed_checks.is_empty() || plan.previous.files != files;
     let mut failed_checks = review.failed_checks;
     failed_checks.retain(|check| !plan.previous.has_overridden(&check.id));
@@ -123,7 +124,8 @@ pub async fn run(
     image_check::enforce(&facts.source.docker, &plan, is_named, options, console).await?;
     let mut changes = inspect::changes(&engine, &release, options).await?;
     let mut outdated = changes.outdated.clone();
-    // Each stage would apply the flag anew, so the work names these containers too.
+    // Each stage would apply `--recreate` again, so list these containers in `work.restarted`
+    // instead.
     for container in plan
         .containers
         .iter()

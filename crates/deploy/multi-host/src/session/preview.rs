@@ -1,7 +1,8 @@
-//! The project as it will be, before any of its files is in place.
+//! Previews the project as it will be, before any of its files is in place.
 //!
-//! Compose reads it in the view of a scratch directory. The result becomes one file, whose mounts lead to the host's own paths and
-//! whose builds lead to the sent files. So containers can be compared with it, and images built from it.
+//! Compose reads it in the view of a scratch directory. The result is written as one file, whose
+//! mounts point to the host's real paths and whose builds point to the uploaded files. So
+//! containers can be compared with it, and images built from it.
 
 use std::{
     fs,
@@ -19,7 +20,8 @@ use compose::{
 use problem::{Error, Problem};
 use serde_json::Value;
 
-/// Replaces a project that was read in the view `directory`, and its files. Returns its mounts.
+/// Replaces the project in `source`, which was read in the view `directory`, and its files with the
+/// preview. Returns its mounts.
 pub(super) fn substitute(
     scratch: &Path,
     directory: &Directory,
@@ -39,7 +41,7 @@ pub(super) fn substitute(
         .values_mut()
         .zip(viewed.services.into_values())
     {
-        // These follow from files that only the view has.
+        // Keep the roles and labels, which depend on files that only the view has.
         for (mount, viewed) in service.volumes.iter_mut().zip(&viewed.volumes) {
             mount.role = viewed.role;
             mount.is_source = viewed.is_source;

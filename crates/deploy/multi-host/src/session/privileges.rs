@@ -1,4 +1,5 @@
-//! `sudo`, where a session needs it. Otherwise it stays with the user, whose logins to registries root does not have.
+//! Escalates a session with `sudo` when necessary. Otherwise it stays with the login user, whose
+//! registry logins root does not have.
 
 use std::{env, os::unix::process::CommandExt as _, path::Path};
 
@@ -17,7 +18,7 @@ use crate::messages::Description;
 
 const DOCKER_SOCKET: &str = "/var/run/docker.sock";
 
-/// Describes the host. If the user lacks a privilege, the session begins anew as root in place of this process.
+/// Describes the host. If the user lacks a needed privilege, re-executes the session as root.
 pub(super) async fn describe_with_access(
     machine: &mut Machine<impl Member>,
 ) -> Result<Description, Error> {

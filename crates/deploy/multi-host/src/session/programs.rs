@@ -1,4 +1,4 @@
-//! The programs that a session runs for short requests.
+//! The external commands that a session runs for simple requests.
 
 use std::{
     io,
@@ -12,7 +12,7 @@ use sys::programs::program_output::run_blocking;
 
 use crate::transport::Inbox;
 
-/// The line goes to the standard input, where no other user sees it.
+/// Runs `sidecar join`. The join line goes to stdin, where no other user can see it.
 pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::Result<()> {
     let messages = run_blocking(sidecar.arg("join"), line)?.stderr;
     String::from_utf8_lossy(&messages)
@@ -22,13 +22,13 @@ pub(super) fn join(sidecar: &mut Command, line: &str, console: Console) -> io::R
     Ok(())
 }
 
-/// Returns a join line.
+/// Runs `sidecar invite`, and returns the join line.
 pub(super) fn invite(sidecar: &mut Command) -> io::Result<String> {
     let line = run_blocking(sidecar.arg("invite"), "")?.stdout;
     Ok(String::from_utf8_lossy(&line).trim().to_owned())
 }
 
-/// Compose finds the containers by the project's name alone.
+/// Runs `docker compose logs`, which finds the containers by the project name alone.
 pub(super) async fn logs(
     project: &str,
     flags: &[String],

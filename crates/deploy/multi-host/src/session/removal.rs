@@ -23,14 +23,15 @@ use problem::{Error, Problem, shell_word};
 use super::{containers, report};
 use crate::messages::{DataMount, Teardown};
 
-/// An HTTP status.
+/// HTTP status 409 Conflict.
 const CONFLICT: u16 = 409;
 
 /// What the user wants done with the project's volumes.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum Volumes<'a> {
     Keep,
-    /// With the declarations of each readable version of the Compose files.
+    /// Delete volumes, as allowed by the declarations in each readable version of the Compose
+    /// files.
     Delete(&'a [Declarations]),
 }
 
@@ -39,7 +40,7 @@ pub(super) enum Volumes<'a> {
 pub(super) struct Removal {
     docker: DockerClient,
     name: String,
-    /// Empty if the deployed Compose file is unreadable.
+    /// The deployed project; empty if its Compose file is unreadable.
     project: Project,
     containers: Vec<LocalContainer>,
     /// The names of the containers that are only stopped.
@@ -57,7 +58,8 @@ impl Removal {
         project: Project,
         volumes: Volumes<'_>,
     ) -> Result<Self, Error> {
-        // The project's label alone may be inherited from an image that Compose has built.
+        // The project label alone is not enough: it may be inherited from an image that Compose
+        // built.
         let described = describe_all(
             docker,
             &[Filter::Label(&project_label(name)), Filter::Label(ONE_OFF)],
@@ -124,7 +126,8 @@ impl Removal {
         Ok(removal)
     }
 
-    /// Even an empty volume keeps its container, since a server may first write to it when it stops.
+    /// Keeps a container stopped instead of removing it, and warns about it. This applies even if
+    /// its volume is empty, since a server may first write to it on exit.
     fn keep(&mut self, container: &LocalContainer, record: &MountRecord) {
         let MountRecord {
             service,
@@ -147,7 +150,7 @@ impl Removal {
         self.kept.insert(container.name.clone());
     }
 
-    /// `volume` is empty for a bind mount.
+    /// Records where a service mounts a volume. Ignores bind mounts, for which `volume` is empty.
     fn add_mount(&mut self, service: &str, path: &str, volume: &str) {
         let mount = DataMount {
             service: service.to_owned(),
@@ -306,7 +309,7 @@ impl Removal {
 
     async fn remove(&self, LocalContainer { id, name, .. }: &LocalContainer) -> Result<(), Error> {
         match self.docker.remove(id).await {
-            // The engine is already removing a container of `docker compose run --rm`.
+            // Docker is already removing a container of `docker compose run --rm`.
             Err(docker::EngineError::Status { status, .. }) if status.as_u16() == CONFLICT => {
                 Ok(())
             }
@@ -315,7 +318,7 @@ impl Removal {
     }
 }
 
-/// Warns of a volume that the project has created, so that the user may expect its deletion.
+/// Warns that a volume of the project is kept, since the user may expect it to be deleted.
 fn kept_volume(name: &str, reason: Reason<'_>) -> Problem {
     let warning = |cause: &str| {
         Problem::warning(

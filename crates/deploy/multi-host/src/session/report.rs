@@ -103,7 +103,8 @@ fn data_mounts(plan: &Plan<'_>, name: &str, data: Data) -> Vec<messages::DataMou
             ))
         }));
     }
-    // A text file makes no service one with data. But a service that has data may write to it too.
+    // A writable text file does not make a service stateful, but a stateful service may write to it
+    // too.
     for mount in &plan.project.services[name].volumes {
         if let (Role::Config, Some(source)) = (mount.role, &mount.real_source) {
             found.push((mount.target.trim_end_matches('/'), source));
@@ -129,7 +130,7 @@ pub(super) fn work(release: &Release<'_>, steps: &[Step<'_>]) -> Work {
         is_override_outdated: placement.sets_name != previous.sets_name,
         ..Work::default()
     };
-    // A renamed service takes the place of its orphan, which has to return if it fails.
+    // A renamed service replaces its orphan, which must be restored if the new one fails.
     let retires = steps.iter().any(|step| matches!(step, Step::Retire(_)));
     for step in steps {
         let names = step.services();

@@ -1,4 +1,5 @@
-//! The copy of a volume, a directory or a file. The system's `tar` carries it, and a checksum of our own proves it.
+//! Copies a volume, directory or file with the system's `tar`, and verifies the copy with a
+//! separate checksum.
 
 use std::{
     fs::{self, File},
@@ -36,10 +37,11 @@ const TAR_FLAGS: [&str; 5] = [
     "--xattrs-include=*",
     "--xattrs-exclude=security.selinux",
 ];
-/// The name of the mount source in an archive, since each host may have another.
+/// The fixed name of the mount source inside an archive, since its real name may differ between
+/// hosts.
 const NAME: &str = "data";
 
-/// The path need not exist.
+/// Measures the used and free space at a path, which need not exist.
 pub(super) fn measure(path: &Path) -> io::Result<Extent> {
     let tar = Command::new("tar").arg("--version").output();
     if !tar.is_ok_and(|tar| tar.stdout.starts_with(b"tar (GNU")) {
@@ -125,12 +127,13 @@ impl Probe {
 
 impl Drop for Probe {
     fn drop(&mut self) {
-        // An empty file that stays does no harm.
+        // A leftover empty file is harmless.
         let _ = fs::remove_file(&self.file);
     }
 }
 
-/// Writes a stream to the standard output, and returns the checksum. That is taken afterwards, so it shows a late writer.
+/// Streams an archive to stdout, and returns the checksum. The checksum is taken afterwards, so
+/// that it reveals writes during the copy.
 pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     let mut tar = tar(path, NAME);
     tar.args(["--create", "--sparse", "--warning=no-file-ignored", "--"])
@@ -152,10 +155,11 @@ pub(super) fn send(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     Ok(checksum(path)?)
 }
 
-/// Replaces all at a path by a stream, durably. Returns the checksum.
+/// Replaces everything at `path` with an archive stream, and syncs it to disk. Returns the
+/// checksum.
 pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     make_directory(path.parent().unwrap_or(path))?;
-    // The directory itself may be a mount point.
+    // Delete only the entries, since the directory itself may be a mount point.
     for entry in path.read_dir().into_iter().flatten() {
         let entry = entry.map_err(at(path))?;
         let remove = if entry.file_type().map_err(at(path))?.is_dir() {
@@ -189,7 +193,8 @@ pub(super) fn receive(path: &Path, inbox: &Inbox) -> Result<String, Error> {
     Ok(checksum(path)?)
 }
 
-/// It works beside the path, and replaces the first part of each name.
+/// Returns a `tar` command that runs in the parent of `path`, and renames the first component of
+/// each entry to `new_name`.
 fn tar(path: &Path, new_name: &str) -> Command {
     let escaped = new_name
         .replace('\\', r"\\")
@@ -214,7 +219,8 @@ fn finish(tar: Child, inbox: &Inbox, path: &Path) -> io::Result<()> {
     Ok(())
 }
 
-/// Covers names, kinds, owners, modes and contents. No archive has sockets.
+/// Checksums a tree's names, file types, owners, modes and contents. Sockets are skipped, since
+/// archives omit them.
 fn checksum(root: &Path) -> io::Result<String> {
     let mut hash = Context::new(&SHA256);
     for entry in walk(root, |_| true) {

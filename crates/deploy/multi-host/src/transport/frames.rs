@@ -12,9 +12,11 @@ use sys::json;
 
 use crate::messages::Opening;
 
-/// The line before a session's first frame. The login shell may print others before it.
+/// The start of the hello line, which precedes a session's first frame. The login shell may print
+/// other lines before it.
 pub const GREETING: &str = "sidecar session ";
-/// Follows the greeting. It changes when the messages of two versions no longer fit.
+/// The protocol version, which ends the hello line. It changes when the messages of two versions
+/// become incompatible.
 pub const PROTOCOL: &str = "1";
 pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 const FRAME_BYTES_MAX: usize = 64 << 20;
@@ -24,7 +26,7 @@ const CHUNK_BYTES: usize = 64 << 10;
 pub enum Frame {
     Message(String),
     Error(String),
-    /// A piece of a stream. An empty one ends it.
+    /// A chunk of a stream. An empty chunk ends the stream.
     Chunk(Vec<u8>),
     Heartbeat,
 }
@@ -96,14 +98,14 @@ impl Frame {
     }
 }
 
-/// Reads the next piece of a stream.
+/// Reads the next chunk of a stream.
 pub fn next_chunk(source: &mut dyn Read) -> io::Result<Vec<u8>> {
     let mut chunk = Vec::with_capacity(CHUNK_BYTES);
     source.take(CHUNK_BYTES as u64).read_to_end(&mut chunk)?;
     Ok(chunk)
 }
 
-/// Passes on pieces, including the empty one at the end.
+/// Forwards chunks from `next` to `send`, including the final empty one.
 pub fn stream(
     next: &mut dyn FnMut() -> Result<Vec<u8>, Error>,
     send: &mut dyn FnMut(&Frame) -> Result<(), Error>,
@@ -131,7 +133,7 @@ impl Opening {
     }
 }
 
-/// Does not quote the message, which may be a join line.
+/// The error for a malformed message. It does not quote the message, which may be a join line.
 fn unexpected() -> io::Error {
     io::Error::new(
         ErrorKind::InvalidData,

@@ -1,4 +1,5 @@
-//! The host's end of a session. The end of the input, or a minute of silence, interrupts the program that works for it.
+//! The host's end of a session. EOF on the input, or a minute of silence, interrupts the session's
+//! child process.
 
 use std::{
     io::{self, BufReader, Cursor, ErrorKind, Read, Write},
@@ -21,13 +22,14 @@ use sys::lock;
 
 use super::frames::Frame;
 
-/// A laptop that falls asleep closes no connection, and must not keep other runs waiting.
+/// Input timeout. A laptop that goes to sleep does not close its connection, and must not keep
+/// other runs waiting.
 const SILENCE_MAX: Timespec = Timespec {
     tv_sec: 60,
     tv_nsec: 0,
 };
 const QUEUE_FRAMES: usize = 16;
-/// The capacity of a pipe, which holds many small files.
+/// Size of the input buffer: the capacity of a pipe, which holds many small files.
 const INPUT_BYTES: usize = 64 << 10;
 
 #[derive(Debug)]
@@ -39,14 +41,14 @@ pub struct Inbox {
 #[derive(Debug, Default)]
 struct State {
     is_closed: bool,
-    /// It has not been waited for, so the number is still its own.
+    /// The supervised child process. It has not been reaped yet, so its PID cannot be reused.
     child: Option<Pid>,
 }
 
 impl State {
     fn interrupt_if_closed(&self) {
         if let Some(child) = self.child.filter(|_| self.is_closed) {
-            // It may have ended.
+            // The child may have exited already.
             let _ = kill_process(child, Signal::TERM);
         }
     }
@@ -70,12 +72,12 @@ impl Inbox {
         lock(&self.state).is_closed
     }
 
-    /// Returns `None` at the end of the session.
+    /// Returns the next frame, or `None` at the end of the session.
     pub fn next(&self) -> Option<Frame> {
         self.frames.recv().ok()
     }
 
-    /// Writes one stream. A write error names `path`.
+    /// Copies one incoming stream to `sink`. `path` is only used in write errors.
     pub fn receive(&self, sink: &mut dyn Write, path: &Path) -> Result<(), Error> {
         loop {
             let chunk = self.next_chunk()?;
@@ -100,7 +102,8 @@ impl Inbox {
             .chunk()
     }
 
-    /// Has a program interrupted at the end of the session. It has to be passed to [`Inbox::wait`].
+    /// Arranges for `child` to get SIGTERM when the session ends. The child must later be passed to
+    /// [`Inbox::wait`].
     pub fn supervise(&self, child: &Child) {
         let mut state = lock(&self.state);
         state.child = Some(Pid::from_child(child));
@@ -120,7 +123,7 @@ impl Inbox {
 
 struct Stream<'a> {
     inbox: &'a Inbox,
-    /// `None` after the last one.
+    /// The current chunk; `None` after the last one.
     chunk: Option<Cursor<Vec<u8>>>,
 }
 

@@ -1,11 +1,11 @@
-//! The lines that a program prints.
+//! Reads a child process's output line by line.
 
 use std::io::{BufRead, Read as _};
 
-/// Longer lines are divided.
+/// Maximum line length. Longer lines are split.
 pub(super) const LINE_BYTES_MAX: u64 = 64 << 10;
 
-/// Returns `None` at the end of the output.
+/// Reads the next line, or returns `None` at EOF.
 pub(crate) fn next_line(pipe: &mut dyn BufRead) -> Option<String> {
     let mut line = Vec::new();
     pipe.take(LINE_BYTES_MAX)

@@ -1,6 +1,8 @@
-//! The way to a host: the system's `ssh`, and frames on its standard input and output. All functions block.
+//! The connection to a host: the system's `ssh`, with frames on its stdin and stdout. All functions
+//! block.
 //!
-//! No text of the user reaches a shell. The remote command is `sidecar session` with one word in Base64.
+//! No user input reaches a shell. The remote command is `sidecar session` with a single Base64
+//! argument.
 
 pub mod frames;
 pub mod inbox;

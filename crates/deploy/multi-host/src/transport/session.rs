@@ -1,4 +1,4 @@
-//! The user's end of a session: requests and answers, over any connection.
+//! The laptop's end of a session: requests and responses, over any connection.
 
 use std::{fmt::Debug, io, sync::Arc};
 
@@ -8,14 +8,14 @@ use serde::de::DeserializeOwned;
 use super::frames::Frame;
 use crate::messages::{Request, Revision};
 
-/// Frames to and from one host. Tests put fake hosts behind it.
+/// Sends frames to and receives frames from one host. Tests implement it with fake hosts.
 pub trait Connection: Debug + Send {
     fn write(&self, frame: &Frame) -> io::Result<()>;
     fn read(&mut self) -> io::Result<Frame>;
     fn input(&self) -> Arc<dyn Input>;
 }
 
-/// The host's input, which any thread can end.
+/// The host's input stream, which any thread can close.
 pub trait Input: Debug + Send + Sync {
     fn close(&self);
 }
@@ -24,21 +24,21 @@ pub trait Input: Debug + Send + Sync {
 pub struct Session {
     /// The host, as `sidecar.yaml` names it.
     pub destination: String,
-    /// Known from the first answer on.
+    /// The host's protocol revision, known after its first response.
     pub(crate) revision: Revision,
-    /// Whether the login shell has printed to standard output, as a greeting in `.bashrc` does.
+    /// Whether the login shell printed to stdout, for example a banner in `.bashrc`.
     pub(crate) has_banner: bool,
     pub(crate) connection: Box<dyn Connection>,
 }
 
 impl Session {
-    /// A broken connection shows in the next answer.
+    /// Sends a request. A broken connection is reported when the response is read.
     pub fn request(&self, request: &Request) {
         let _ = self.connection.write(&Frame::of(request));
     }
 
     pub fn send(&mut self, frame: &Frame) -> Result<(), Error> {
-        // A host that has stopped reading may have given its reason.
+        // If the write fails, the host may have sent an error that explains why.
         self.connection
             .write(frame)
             .or_else(|_| self.chunk().map(drop))

@@ -29,24 +29,26 @@ use crate::messages::{Opening, Revision};
 
 const SHELL: &str = "/bin/sh";
 
-/// Number of lines that a login may print.
+/// Maximum number of lines that a login may print.
 const LOGIN_LINES_MAX: usize = 1000;
-/// The wait for the last lines of a host. A `ControlPersist` or a `ProxyCommand` may keep the pipe open.
+/// How long to wait for a host's last output. A `ControlPersist` or a `ProxyCommand` may keep the
+/// pipe open.
 const LAST_LINES_TIMEOUT: Duration = Duration::from_millis(500);
-/// Number of logins at a time. A jump host drops some from the tenth on.
+/// Maximum number of parallel logins. A jump host starts dropping connections at ten.
 const LOGINS_MAX: usize = 8;
 
-/// Shows a line of a host.
+/// Prints a line of output from a host.
 pub type Printer = fn(host: &str, line: &str);
 
 #[derive(Debug)]
 struct Ssh {
     destination: String,
     ssh: Child,
-    /// `None` once it is closed.
+    /// The stdin of `ssh`; `None` once it is closed.
     input: Arc<Mutex<Option<ChildStdin>>>,
     output: BufReader<ChildStdout>,
-    /// The lines before the greeting, which matter only if that does not come. `None` afterwards.
+    /// The stderr lines before the session's hello, used to explain a failed login. `None` after
+    /// the hello.
     login_lines: Arc<Mutex<Option<Vec<String>>>>,
     printing: JoinHandle<()>,
 }
@@ -86,7 +88,8 @@ pub fn run_without_banner(mut ssh: Command) -> io::Result<i32> {
     }
 }
 
-/// Unbuffered standard output that waits for its reader. With `2>&1`, ssh has made it non-blocking.
+/// Unbuffered stdout that blocks until it is writable. With `2>&1`, ssh has made the descriptor
+/// non-blocking.
 struct PatientStdout;
 
 impl Write for PatientStdout {
@@ -131,7 +134,8 @@ fn read_greeting(output: &mut dyn BufRead) -> Option<Greeting> {
     None
 }
 
-/// Logs in to several hosts at once. Those that have a question for the user, such as a password, follow one by one.
+/// Logs in to several hosts in parallel. Logins that need a prompt, such as for a password, are
+/// then retried one by one.
 pub fn open_all(
     destinations: &[&str],
     opening: &Opening,
@@ -158,7 +162,8 @@ pub fn open_all(
     sessions
 }
 
-/// The terminal sends Ctrl-C to `ssh` too, which has to stay to show the rollback. It still ends with its input.
+/// Shields `ssh` from the terminal's Ctrl-C, so that it survives to show the rollback. It still
+/// exits when its input closes.
 fn ignoring_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
     // The client of a `ControlMaster` handles the signal even if it was told to ignore it.
     if config.is_multiplexed_without_prompt() {
@@ -166,7 +171,7 @@ fn ignoring_ctrl_c(mut ssh: Command, config: &SshConfig<'_>) -> Command {
         return ssh;
     }
     let path = env::var_os("PATH").unwrap_or_default();
-    // The shell would report a missing `ssh` as a host reports a missing `sidecar`.
+    // Without `ssh`, skip the shell: its exit code would look like a host that lacks `sidecar`.
     if !Path::new(SHELL).exists()
         || !env::split_paths(&path).any(|directory| directory.join(ssh.get_program()).exists())
     {
@@ -256,15 +261,16 @@ impl Ssh {
         login_error::explain(&self.destination, code, &lines.join(" "))
     }
 
-    /// Returns the exit code.
+    /// Closes the input, waits for `ssh` to exit, and returns its exit code.
     fn wait(&mut self) -> Option<i32> {
         self.input.close();
-        // A host that is sending must not wait for a reader.
+        // Drain the output, so that a host that is still sending does not block.
         let _ = io::copy(&mut self.output, &mut io::sink());
         let status = self.ssh.wait();
         let mut last_print = Instant::now();
         while !self.printing.is_finished() && last_print.elapsed() < LAST_LINES_TIMEOUT {
-            // The thread has the lock while it prints, which takes any time with a pager.
+            // The printing thread holds the lock while it prints, which can take arbitrarily long
+            // with a pager.
             if self.login_lines.try_lock().is_err() {
                 last_print = Instant::now();
             }

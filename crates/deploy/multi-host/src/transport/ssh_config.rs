@@ -4,7 +4,8 @@ use std::process::Command;
 
 use sys::programs::program_output::run_blocking;
 
-/// In seconds. Without a timeout, a dead host takes minutes to notice.
+/// Connect timeout and keepalive interval, in seconds. Without them, a dead host takes minutes to
+/// notice.
 const TIMEOUT: u32 = 15;
 
 pub(super) struct SshConfig<'a> {
@@ -14,7 +15,8 @@ pub(super) struct SshConfig<'a> {
 }
 
 impl<'a> SshConfig<'a> {
-    /// If `ssh` fails here, the login reports why.
+    /// Reads the effective configuration with `ssh -G`. A failure is ignored, since the login will
+    /// report it.
     pub(super) fn read(destination: &'a str) -> Self {
         let output = run_blocking(Command::new("ssh").args(["-G", "--", destination]), "");
         let settings = output.map(|output| String::from_utf8_lossy(&output.stdout).into_owned());

@@ -126,7 +126,8 @@ fn copy_without_a_hash_is_compared_and_never_assumed_equal() {
     }
 }
 
-/// `app` writes to /storage on the first host, and `proxy` reads a directory in it. They get these hosts.
+/// `app` writes to /storage on the first host, and `proxy` reads a directory in it. The arguments
+/// are their new hosts.
 fn with_reader(app: usize, proxy: usize) -> Vec<Host> {
     let mut hosts = moving(&[("app", &["/storage"])]);
     for (index, host) in hosts.iter_mut().enumerate().take(2) {

@@ -11,7 +11,7 @@ use crate::{
     },
 };
 
-/// The first host has 3 MB in each mount, and the others have `target`.
+/// Fake storage: the first host has 3 MB in each mount, and the others report `target`.
 pub(super) struct Disks {
     target: Extent,
     is_shared: Option<bool>,

@@ -1,4 +1,5 @@
-//! Two hosts that answer the requests of a session. Their project has `web`, the job `migrate`, and the stateful `db`.
+//! Two fake hosts that respond to session requests. Their project has `web`, the job `migrate`, and
+//! the stateful `db`.
 
 use std::{
     collections::{BTreeMap, VecDeque},
@@ -33,7 +34,7 @@ const ROWS: &[u8] = b"orders";
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Fault {
     Error,
-    /// The connection breaks before the host has acted, or after it.
+    /// The connection breaks before the host has acted. `LostAnswer` breaks it afterwards.
     LostRequest,
     LostAnswer,
     /// The container of a service on this host gets into this state.
@@ -59,7 +60,7 @@ pub(super) struct World {
 pub(super) struct FakeHost {
     /// The version of each running service.
     pub(super) running: BTreeMap<String, u32>,
-    /// The state of those that have broken.
+    /// The state of each service that has broken.
     pub(super) broken: BTreeMap<String, RunState>,
     record: Option<DeployRecord>,
     placed: Vec<String>,
