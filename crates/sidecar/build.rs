@@ -1,8 +1,10 @@
-//! Tells the program the commit that it is built from. Only this crate knows it, so a new commit compiles no other again.
+//! Embeds the Git commit in the binary. Only this crate uses it, so a new commit does not recompile
+//! the others.
 
 use std::{path::Path, process::Command};
 
-/// Git's own abbreviation depends on the clone, and equal sources have to give equal programs.
+/// Fixed length of the abbreviated commit. Git's own abbreviation differs between clones, and
+/// builds must be reproducible.
 const COMMIT_DIGITS: usize = 8;
 
 fn main() {
@@ -17,10 +19,10 @@ fn commit() -> Option<String> {
         return None;
     }
     let branch = git(&["rev-parse", "--symbolic-full-name", "HEAD"])?;
-    // A packed branch has no file until its next commit, which the log of HEAD shows.
+    // A packed branch has no ref file until its next commit, so also watch the reflog of HEAD.
     for name in ["HEAD", "logs/HEAD", "reftable", &branch] {
         let path = git(&["rev-parse", "--git-path", name])?;
-        // Cargo takes a missing file for a changed one.
+        // Cargo treats a missing file as changed.
         if Path::new(&path).exists() {
             println!("cargo::rerun-if-changed={path}");
         }

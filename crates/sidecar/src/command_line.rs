@@ -1,4 +1,4 @@
-//! Command line: the original's flags, and subcommands.
+//! The command line: Go Sidecar's flags, and the subcommands.
 
 use std::{ffi::OsString, net::SocketAddr, path::PathBuf, sync::LazyLock};
 
@@ -142,8 +142,8 @@ pub enum StaticAction {
     },
 }
 
-/// Returns the exit code for a command line that is rejected. The agent and its old subcommands exit with 1, as the
-/// original does; the operator's commands with [`Exit::Usage`].
+/// Returns the exit code for an invalid command line. The agent and its old subcommands exit with
+/// 1, as Go Sidecar does; the operator's commands with [`Exit::Usage`].
 pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
     let is_client = |word: &str| {
         commands::ClientCommand::has_subcommand(word)
@@ -157,8 +157,9 @@ pub fn usage_exit(mut words: impl Iterator<Item = OsString>) -> Exit {
     }
 }
 
-/// Returns the error for a setting that is given as an argument. It must precede the parser, whose errors repeat the
-/// argument, as do those of commands that take it for a name. `words` is the command line without the program.
+/// Returns an error if a setting such as `NAME=value` is passed as an argument. Call it before
+/// parsing, because errors from the parser and from commands would echo the value. `words` are the
+/// arguments without the binary's name.
 pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String> {
     let words = Vec::from_iter(words.map(|word| word.to_string_lossy().into_owned()));
     // Completion passes on whatever the user has typed, and `join` takes a line.
@@ -172,7 +173,7 @@ pub fn misplaced_setting(words: impl Iterator<Item = OsString>) -> Option<String
     ))
 }
 
-/// Returns the variable of a word such as `NAME=value`, or of a join token without its name.
+/// Returns the variable name for an argument such as `NAME=value`, or for a bare join token.
 fn variable_in(word: &str) -> Option<&str> {
     if matches!(JoinToken::parse(word), Ok(_) | Err(TokenError::OfGuest)) {
         return Some(token::VARIABLE);
@@ -185,8 +186,8 @@ fn variable_in(word: &str) -> Option<&str> {
     (variables::is_setting(name) || (is_name && has_prefix)).then_some(name)
 }
 
-/// Returns a one-line error for an unknown flag or command, with a suggestion; `None` for other errors, which clap
-/// explains better. `words` is the command line without the program.
+/// Returns a one-line error for an unknown flag or command, with a suggestion; `None` for other
+/// errors, which clap explains better. `words` are the arguments without the binary's name.
 pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> Option<String> {
     let context = |kind| match error.get(kind) {
         Some(ContextValue::String(text)) => Some(text.as_str()),
@@ -208,7 +209,7 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
         return None;
     }
     let name = flag.trim_start_matches('-').split('=').next();
-    // Most settings of the agent have a variable but no flag. The commands have flags alone.
+    // Most agent settings have a variable but no flag. Subcommands have only flags.
     let variable = name.filter(|_| path == "sidecar").and_then(setting);
     let remedy = match (variable, context(ContextKind::SuggestedArg)) {
         (Some(variable), _) => match variable.flag {
@@ -224,7 +225,8 @@ pub fn complaint(error: &clap::Error, words: impl Iterator<Item = OsString>) -> 
     Some(format!("unknown flag {flag}; {remedy}"))
 }
 
-/// Returns the remedy for an unknown command: the one of the same purpose, or the nearest name.
+/// Returns the hint for an unknown command: the command with the same purpose, or the most similar
+/// name.
 fn unknown_command(unknown: &str, path: &str, command: &clap::Command) -> String {
     match unknown {
         "agent" | "run" | "serve" | "server" | "start" => {
@@ -255,8 +257,8 @@ fn command_of(words: impl Iterator<Item = OsString>) -> (String, clap::Command) 
     (path, command)
 }
 
-/// Returns the setting whose variable resembles a flag. The common prefix does not count, as every name would be
-/// similar with it.
+/// Returns the setting whose variable resembles a flag. The `SIDECAR_` prefix is ignored, since it
+/// would make all names look similar.
 fn setting(flag: &str) -> Option<&'static Variable> {
     let short = |name: &'static str| name.strip_prefix("SIDECAR_").unwrap_or(name);
     let mut all = variables::VARIABLES.iter();

@@ -1,4 +1,5 @@
-//! `sidecar --help`: the commands in groups. It fits on two screens of 24 lines and 80 columns. Pure.
+//! `sidecar --help`, with the commands in groups. It fits on two screens of 24 lines and 80
+//! columns.
 
 use std::fmt::Write as _;
 
@@ -14,7 +15,7 @@ const GROUPS: [(&str, &str); 4] = [
     ),
     ("Add and remove hosts", "invite join expel"),
 ];
-/// Commands of which only the names are listed.
+/// Commands that are listed by name only.
 const OTHERS: &str = "home join-token services-file completions config keygen static haproxy-api envoy-bootstrap demo simulate";
 const OTHERS_PER_LINE: usize = 6;
 const NAME_COLUMNS: usize = 10;
@@ -26,7 +27,7 @@ pub(crate) fn grouped(program: Command) -> Command {
         program.get_styles().get_literal(),
     );
     let mut text = StyledStr::from("{about}\n{usage-heading} {usage}\n");
-    // Writing to a text cannot fail.
+    // Writing to a string cannot fail.
     for (title, names) in GROUPS {
         let _ = writeln!(text, "{heading}{title}:{heading:#}");
         // The minimal build and the one for macOS lack some commands.

@@ -98,7 +98,8 @@ impl Page {
                 match char {
                     '\\' => self.0 += r"\e",
                     '-' => self.0 += r"\-",
-                    // Roff would print these as typographic characters, which cannot be pasted into a shell.
+                    // Roff would render these as typographic characters, which cannot be pasted
+                    // into a shell.
                     '\'' => self.0 += r"\(aq",
                     '`' => self.0 += r"\(ga",
                     '^' => self.0 += r"\(ha",

@@ -20,7 +20,7 @@ use crate::{
 /// Runs the command line of this process.
 pub fn main() -> ExitCode {
     let words = || env::args_os().skip(1);
-    // Before the parser of the command line, whose memory every stand-in would keep.
+    // Dispatch stand-ins before clap runs, or every stand-in would keep the parser's memory.
     #[cfg(all(feature = "deploy", target_os = "linux"))]
     if let Some(exit) = compose::stand_in::run(words()) {
         return exit;
@@ -191,7 +191,7 @@ fn bootstrap(cli: &Cli, sotw: bool, admin: Option<SocketAddr>) -> anyhow::Result
 fn report(error: &anyhow::Error) -> Exit {
     let Some(error) = error.downcast_ref::<Error>() else {
         print_error(&format!("{error:#}"));
-        // As in Go Sidecar.
+        // Exit with 1, as Go Sidecar does.
         return Exit::No;
     };
     if error.exit != Exit::Ok {

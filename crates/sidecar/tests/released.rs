@@ -46,7 +46,8 @@ fn released_variables_are_read() {
     assert!(defaults.is_some());
     for name in released::lines("variables") {
         let is_read = if name.starts_with("HAPROXY_API_") || name.starts_with("HAPROXYAPI_") {
-            // As a log level this differs from the default. As any other value it differs too, or is invalid.
+            // `debug` differs from the default log level. For any other setting it also differs, or
+            // is invalid.
             companion_settings(&[(&name, "debug")]) != defaults
         } else {
             name == COMMAND_ADDRESS || agent_reads(&name)

@@ -50,7 +50,8 @@ use tokio_util::{sync::CancellationToken, task::AbortOnDropHandle};
 
 const CERTIFICATE: &[u8] = include_bytes!("../../base/net/tests/vectors/tls/localhost.der");
 const KEY: &[u8] = include_bytes!("../../base/net/tests/vectors/tls/localhost.key.der");
-/// Length of the parts to search for, in bytes, and the distance between them, which covers each alignment in base64.
+/// Length in bytes of the secret fragments to search for. `PART_DISTANCE` is their spacing, which
+/// covers every Base64 alignment.
 const PART_BYTES: usize = 12;
 const PART_DISTANCE: usize = 4;
 const PATIENCE: Duration = Duration::from_secs(10);
@@ -94,7 +95,7 @@ fn broken_files() -> Vec<Vec<u8>> {
     files
 }
 
-/// Copies of the document, each with `value` in place of another part.
+/// Copies of the JSON document, each with `value` in place of a different part.
 fn with_misplaced(document: &Value, value: &Value) -> Vec<Value> {
     let mut copies = vec![value.clone()];
     let keys = match document {
@@ -112,7 +113,8 @@ fn with_misplaced(document: &Value, value: &Value) -> Vec<Value> {
     copies
 }
 
-/// The document as a file, broken: each part is once the key's text, a list with it, and an object with it as key and value.
+/// Broken versions of a JSON file: each part is replaced in turn by the key's text, a list with it,
+/// and an object with it as key and value.
 fn broken_documents(document: &Value) -> Vec<Vec<u8>> {
     let key = pem("PRIVATE KEY", KEY);
     let values = [json!(key), json!([key]), json!({ &*key: key })];
@@ -470,7 +472,7 @@ async fn errors_and_logs_contain_no_secret() {
 
 /// Number of agents, each with other secrets; all but the first have a broken file or variable.
 const AGENTS: usize = 12;
-/// Documents of the API, and the page.
+/// The API endpoints and the web page to fetch.
 const PATHS: [&str; 14] = [
     "/",
     "/metrics",
@@ -498,7 +500,7 @@ const COMMANDS: [&[&str]; 7] = [
     &["static", "check"],
 ];
 
-/// Source of random secrets, always the same ones.
+/// A deterministic source of random secrets.
 struct Random {
     runner: TestRunner,
     secrets: Vec<Vec<u8>>,
@@ -527,7 +529,7 @@ impl Random {
         format!("http://me:{password}@127.0.0.1:{port}/hook")
     }
 
-    /// The text without a part, with a part twice, or with another character in it.
+    /// Corrupts a text by dropping or repeating a part, or inserting a character.
     fn broken(&mut self, text: &str) -> String {
         let (start, length) = self.pick((0..text.len(), 1..9_usize));
         let end = (start + length).min(text.len());
@@ -592,7 +594,7 @@ fn secret_settings(random: &mut Random, port: u16, is_first: bool) -> (Texts, Te
         variables.push(("SIDECAR_API_TOKEN", random.base64()));
         let keys = format!("{}\n{}\n", random.base64(), random.base64());
         files.push(("SIDECAR_GOSSIP_KEY_FILE", keys));
-        // Of a service account, and of a client of the Docker engine.
+        // The credentials of a Kubernetes service account and of a Docker TLS client.
         files.push(("token", random.base64()));
         for name in ["ca.pem", "cert.pem", "key.pem"] {
             files.push((name, pem("PRIVATE KEY", &random.bytes())));
@@ -645,7 +647,7 @@ async fn all_output(dir: &Path, variables: &Texts, port: u16) -> String {
     let log = fs::File::create(dir.join("log")).unwrap();
     let mut agent = program(&[]).stderr(log).spawn().unwrap();
     let is_ready = async {
-        // An agent with invalid settings ends.
+        // An agent with invalid settings exits.
         while agent.try_wait().unwrap().is_none() {
             if get(api, "/health").await.is_ok() {
                 return true;
@@ -693,7 +695,8 @@ async fn search_output_of_agents() {
         let dir = directory.path();
         let is_first = number % 2 == 0;
         let (mut variables, mut files) = secret_settings(&mut random, port, is_first);
-        // A broken variable often ends the agent before it reads a file, so most agents have a broken file.
+        // A broken variable often stops the agent before it reads a file, so most agents get a
+        // broken file.
         let texts = match number % 3 {
             2 => &mut variables,
             _ => &mut files,

@@ -124,7 +124,8 @@ fn named_paths(code: &str) -> Vec<Segments> {
     paths
 }
 
-/// Makes a path absolute that `module` names. A path into another crate ends up below `module`, where it is no import.
+/// Makes a path used in `module` absolute. A path into another crate ends up below `module`, where
+/// it does not count as an import.
 fn absolute(module: &[String], path: Segments) -> Segments {
     let mut absolute = module.to_vec();
     for segment in path {
