@@ -16,7 +16,7 @@ use super::observer::AgentReport;
 const RECONNECT_DELAY: Duration = Duration::from_millis(10);
 /// Timeout for the response head.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(5);
-/// Maximum length of a document; the demo's are shorter.
+/// Maximum size of one JSON value in the stream; the demo's are smaller.
 const DOCUMENT_BYTES_MAX: usize = 4 * 1024 * 1024;
 
 /// Sends the instances that `agent` reports after each change, until the receiver is closed.

@@ -36,7 +36,7 @@ struct Sample {
     service_port: u16,
     port: u16,
     hosts: &'static [u8],
-    /// ServicePort that it calls for each request.
+    /// The ServicePort that the sample calls for each request.
     calls: Option<u16>,
 }
 
@@ -275,7 +275,8 @@ Ctrl-C stops the demo. Logs are in {directory}.
         SAMPLES.iter().map(|sample| sample.hosts.len()).sum()
     }
 
-    /// Stops all children, agents first so that they leave the cluster, and removes the directory.
+    /// Sends SIGTERM to all children, kills those that do not exit in time, and removes the
+    /// directory.
     pub(super) async fn stop(mut self) -> anyhow::Result<()> {
         self.processes.iter().for_each(Process::terminate);
         for Process { title, child, .. } in &mut self.processes {
@@ -321,7 +322,7 @@ fn unusable(kind: &str, ip: IpAddr, port: u16, error: &std::io::Error) -> anyhow
     )
 }
 
-/// Returns the static file of one host, in the original's schema.
+/// Returns the static file of one host, in Go Sidecar's schema.
 fn static_file(host: u8) -> String {
     let targets: Vec<serde_json::Value> = SAMPLES
         .iter()

@@ -54,7 +54,8 @@ pub async fn run() -> anyhow::Result<()> {
             _ = hangups_rx.changed() => break,
             Some(AgentReport { agent, at, seen }) = reports_rx.recv() => {
                 let lines = observer.record(agent, at, seen);
-                // Until all agents and services are up, every change is part of the start.
+                // Until all agents and services are up, changes are just part of startup, so hide
+                // them.
                 if is_introduced { lines } else { Vec::new() }
             }
             // Earlier requests would fail, and the page would show them as errors of the services.

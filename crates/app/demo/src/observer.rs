@@ -125,7 +125,7 @@ impl Observer {
     }
 }
 
-/// In the demo, instances end only with their hosts.
+/// Returns the label of a status. In the demo, instances stop only together with their hosts.
 fn word(status: Status) -> String {
     InstanceStatus::from(status).shown(true).to_owned()
 }

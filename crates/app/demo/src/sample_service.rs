@@ -32,9 +32,9 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 
 struct SampleService {
     name: String,
-    /// Status with which health checks are answered.
+    /// The HTTP status that health checks return.
     health: AtomicU16,
-    /// URLs of the services that it depends on.
+    /// URLs of the services that this one calls.
     calls: Vec<String>,
     client: HttpClient,
 }

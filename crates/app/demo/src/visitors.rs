@@ -1,4 +1,4 @@
-//! The demo's own requests, which give `top` and the page their figures.
+//! Generates the demo's own requests, so that `top` and the web UI have stats to show.
 
 use std::time::Duration;
 
@@ -9,8 +9,8 @@ use crate::sample_service::{client, responds};
 
 /// Interval between requests to a service that does not respond yet.
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
-/// Hosts with a visitor, and its pause between two requests. The first host has none, so that the user's requests to it reach
-/// the instances in turn.
+/// The hosts that generate load, each with its interval between requests. The first host has none,
+/// so that the user's requests to it visibly go round-robin.
 const VISITORS: [(u8, Duration); 2] = [
     (2, Duration::from_millis(150)),
     (3, Duration::from_millis(300)),
